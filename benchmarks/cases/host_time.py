@@ -32,7 +32,7 @@ from byzccl import _C
 from byzccl._base.machine import Machine
 from byzccl._collectives.voters import Voters
 from byzccl._monitor.job import Selected
-from byzccl._monitor.monitor import Monitor
+from byzccl._monitor.verifier.checks import Checks
 from byzccl._monitor.watch.rank_watch import Watch
 
 _CHECK = 3
@@ -70,16 +70,18 @@ def _protect(job: NarrowJob, every: int) -> byzccl.Robust:
     return byzccl.robustify(job.model, against="faults", verify_every=every)
 
 
-def _time_inspections(monitor: Monitor) -> list[float]:
+def _time_inspections(checks: Checks) -> list[float]:
     """Returns a list that gets the time of each inspection of the model."""
-    times, report = list[float](), monitor.report
+    times, inspect = list[float](), checks.inspect
 
     def timed(step: int) -> object:
         reports: list[object] = []
-        times.append(_milliseconds(lambda: reports.append(report(step))))
+        milliseconds = _milliseconds(lambda: reports.append(inspect(step)))
+        if reports[0] is not None:
+            times.append(milliseconds)
         return reports[0]
 
-    monitor.report = timed
+    checks.inspect = timed
     return times
 
 
@@ -88,7 +90,7 @@ def host_time(model: str, turns: int) -> Iterator[Row]:
     """A turn has one check. "verified step" includes all that the check adds, in any step."""
     plain, job = NarrowJob(model, "cpu"), NarrowJob(model, "cpu")
     robust = _protect(job, _EVERY)
-    inspections, checks, pairs = _time_inspections(robust._job.monitor), [], []
+    inspections, checks, pairs = _time_inspections(robust._verification), [], []
     gc.freeze()  # A full collection would outweigh a step.
     for _ in range(1 + turns):
         checks.append(sum(_milliseconds(job.step) for _ in range(_CHECK)))

@@ -20,7 +20,6 @@
 namespace byzccl::torch::replicas::model_inspections_test {
 namespace {
 
-using health::Json;
 using health::testing::Job;
 using Buffers = std::vector<std::pair<std::string, at::Tensor>>;
 
@@ -123,21 +122,23 @@ struct Replicas {
   /// Returns whether the check has passed.
   bool check() {
     std::deque<ReplicaInspection::Report> sent;
-    health::ReportsByRank reports;
+    std::deque<std::string> details;
+    health::ByRank<ReplicaInspection::Report> reports;
     for (Rank& each : ranks) {
-      sent.push_back(each.inspection.report(each.job.monitor, step, each.held, {}));
-      reports[each.job.monitor.ranks().own] = &sent.back().hashes;
+      sent.push_back(
+          each.inspection.report(each.job.monitor, step, each.held, {}, details.emplace_back()));
+      reports[each.job.monitor.ranks().own] = &sent.back();
     }
     const auto fetch = [&](int rank) -> std::optional<std::string_view> {
       ++fetches;
       if (!has_details) return std::nullopt;
-      return sent[rank].details;
+      return details[rank];
     };
-    const Json merged = health::parse_json(
+    const auto merged = health::from_text<ReplicaInspection::Merged>(
         health::json_text(ranks[0].inspection.merge(ranks[0].job.monitor, reports, fetch)));
     health::Findings found;
     for (Rank& each : ranks) {
-      found = each.inspection.judge(each.job.monitor, step, merged);
+      found = each.inspection.judge(each.job.monitor, step, merged, /*can_confirm=*/false);
       each.job.monitor.take_all(ReplicaInspection::kName, found);
     }
     ++step;

@@ -338,6 +338,27 @@ TEST_CASE("values that only one rank has loaded stay, and no step is clean") {
   for (const Loop& loop : loops) CHECK(!loop.replica->last_clean_step());
 }
 
+TEST_CASE("replicas that split in the last check get their warning when the loop closes") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.start({.rule = Rule::parse("median"), .verify = VerifierOptions{.every = 2}});
+    for (; loop.step < 3; ++loop.step) {
+      if (loop.step == 2)
+        *loop.parameter("1.bias").data_ptr<float>() += static_cast<float>(loop.rank) / 2;
+      loop.optimizer.zero_grad();
+      loop.replica->backward(loop.loss());
+      loop.replica->step(loop.optimizer);
+    }
+    loop.replica->close();
+  });
+  CAPTURE(loops[0].warnings);
+  REQUIRE(loops[0].warnings.size() == 1);
+  check_contains(loops[0].warnings.front(), "[replicas-split]");
+  for (const Loop& loop : loops) {
+    CHECK(loop.error.empty());
+    CHECK(loop.replica->last_clean_step() == 0);
+  }
+}
+
 TEST_CASE("check_model() repairs a replica without periodic checks, also after a missed call") {
   const Loops loops = on_ranks([](Loop& loop) {
     loop.start(recipe());

@@ -36,19 +36,19 @@ std::optional<Damage> summary_of_damage(const std::vector<Damage>& damages, std:
   return worst;
 }
 
-std::optional<Damage> damage_in_report(const Json& report, const std::set<Extreme>& masks) {
+std::optional<Damage> damage_in_report(const ValueSearch::Report& report,
+                                       const std::set<Extreme>& masks) {
   std::vector<Damage> damages;
-  for (const Json& doubt : report.at("doubts")) {
-    auto damage = doubt.at(0).get<Damage>();
-    if (masks.contains(doubt.at(1).get<Extreme>())) {
+  for (const ValueSearch::Doubt& doubt : report.doubts) {
+    Damage damage = doubt.damage;
+    if (masks.contains(doubt.extreme)) {
       if (damage.size != 0) continue;
       damage.place = Damage::Place::kMask;
     }
     damages.push_back(std::move(damage));
   }
-  const std::size_t count = report.at("count").get<std::size_t>() + damages.size();
-  if (const Json& certain = report.at("worst"); !certain.is_null())
-    damages.insert(damages.begin(), certain.get<Damage>());
+  const std::size_t count = report.count + damages.size();
+  if (report.worst) damages.insert(damages.begin(), *report.worst);
   return summary_of_damage(damages, count);
 }
 
@@ -109,15 +109,8 @@ void Damage::report_last(Monitor& monitor, std::int64_t step) const {
       kFiniteValues, notice(step, ranks.name({ranks.own}), lasts ? "lasting" : "untrained"), lasts);
 }
 
-Json ValueSearch::report() const {
-  Json doubted = Json::array();
-  for (const Doubt& each : doubts) doubted.push_back(Json::array({each.damage, each.extreme}));
-  return {{"worst", gravest_damage(damages)},
-          {"count", damages.size()},
-          {"doubts", doubted},
-          {"extremes", extremes},
-          {"gaps", gaps},
-          {"has_read", has_read}};
+ValueSearch::Report ValueSearch::report() const {
+  return {gravest_damage(damages), damages.size(), doubts, extremes, gaps, has_read};
 }
 
 std::optional<Damage> ValueSearch::alone() const {
@@ -128,16 +121,16 @@ std::optional<Damage> ValueSearch::alone() const {
   return summary_of_damage(all, all.size());
 }
 
-Json DamageJudge::merge(const ReportsByRank& reports) {
-  std::map<const Json*, std::optional<Damage>> distinct;
+DamageJudge::Merged DamageJudge::merge(const ByRank<ValueSearch::Report>& reports) {
+  std::map<const ValueSearch::Report*, std::optional<Damage>> distinct;
   for (const auto& [rank, report] : reports) distinct.try_emplace(report);
   std::vector<Extreme> extremes;
   std::set<std::string> gaps;
   bool has_read = false;
   for (const auto& [report, damage] : distinct) {
-    for (const Json& each : report->at("extremes")) extremes.push_back(each.get<Extreme>());
-    for (const Json& each : report->at("gaps")) gaps.insert(each.get<std::string>());
-    has_read |= report->at("has_read").get<bool>();
+    extremes.insert(extremes.end(), report->extremes.begin(), report->extremes.end());
+    gaps.insert(report->gaps.begin(), report->gaps.end());
+    has_read |= report->has_read;
   }
   std::set<Extreme> masks = parts_of_masks(extremes);
   for (auto& [report, damage] : distinct) damage = damage_in_report(*report, masks);
@@ -154,21 +147,13 @@ Json DamageJudge::merge(const ReportsByRank& reports) {
     std::erase_if(ranks, [&](int rank) { return !gravity(rank).first; });
   std::erase_if(masks, [](const Extreme& each) { return !std::isfinite(each.value); });
   if (!masks.empty()) gaps.insert(kHugeConstants);
-  return {{"ranks", ranks},
-          {"worst", ranks.empty() ? std::nullopt : damage_of(ranks.front())},
-          {"gaps", gaps},
-          {"has_read", has_read},
-          {"masks", masks}};
+  return {ranks, ranks.empty() ? std::nullopt : damage_of(ranks.front()), gaps, has_read, masks};
 }
 
-std::vector<Extreme> DamageJudge::masks_in(const Json& merged) {
-  return merged.at("masks").get<std::vector<Extreme>>();
-}
-
-Findings DamageJudge::ruin(const Monitor& monitor, std::int64_t step, const Json& merged) {
-  const auto ranks = merged.at("ranks").get<std::vector<int>>();
+Findings DamageJudge::ruin(const Monitor& monitor, std::int64_t step, const Merged& merged) {
+  const std::vector<int>& ranks = merged.ranks;
   if (ranks.empty()) return {};
-  const auto damage = merged.at("worst").get<Damage>();
+  const Damage& damage = merged.worst.value();
   if (!damage.is_ruin(std::ranges::count(ranks, monitor.ranks().lowest()) > 0)) return {};
   const std::string who = monitor.ranks().name(ranks);
   if (damage.can_last(monitor))
@@ -177,12 +162,12 @@ Findings DamageJudge::ruin(const Monitor& monitor, std::int64_t step, const Json
   return {Failed{step, damage.notice(step, who, "untrained")}};
 }
 
-Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Json& merged,
+Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Merged& merged,
                             bool repairs, const std::function<bool()>& knows_modules) {
   Findings found;
-  for (const Json& gap : merged.at("gaps")) found.emplace_back(NotCovered{gap.get<std::string>()});
-  const auto ranks = merged.at("ranks").get<std::vector<int>>();
-  const bool can_last = ranks.empty() || merged.at("worst").get<Damage>().can_last(monitor);
+  for (const std::string& gap : merged.gaps) found.emplace_back(NotCovered{gap});
+  const std::vector<int>& ranks = merged.ranks;
+  const bool can_last = ranks.empty() || merged.worst.value().can_last(monitor);
   if (std::exchange(could_last_, can_last) != can_last) since_.clear();
   const std::map<int, std::int64_t> before = std::exchange(since_, {});
   std::int64_t began = step;
@@ -191,7 +176,7 @@ Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Jso
     began = std::min(began, since_[rank]);
   }
   if (!first_check_) first_check_ = step;
-  if (!merged.at("has_read").get<bool>()) {
+  if (!merged.has_read) {
     const bool is_early =
         step < *first_check_ + kStepsUntilFirstUpdate && (!knows_modules || knows_modules());
     NotCovered nothing{.blocks = true};
@@ -203,7 +188,7 @@ Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Jso
     found.emplace_back(Passed{step});
     return found;
   }
-  const auto damage = merged.at("worst").get<Damage>();
+  const Damage& damage = merged.worst.value();
   const std::string who = monitor.ranks().name(ranks);
   const ProspectOfDamage prospect = prospect_of(monitor, damage, ranks, repairs);
   if (step - began >= prospect.patience) {

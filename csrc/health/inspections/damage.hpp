@@ -5,6 +5,7 @@
 #pragma once
 
 #include <compare>
+#include <cstddef>
 #include <cstdint>
 #include <functional>
 #include <map>
@@ -14,7 +15,7 @@
 #include <vector>
 
 #include "csrc/health/findings.hpp"
-#include "csrc/health/inspections/reports.hpp"
+#include "csrc/health/inspections/inspection.hpp"
 #include "csrc/health/inspections/shard_masks.hpp"
 
 namespace byzccl::health {
@@ -65,29 +66,47 @@ struct ValueSearch {
     bool is_likely = false;
   };
 
+  /// What a rank tells the others. Its size does not grow with the damage that is certain.
+  struct Report {
+    std::optional<Damage> worst;  ///< of `damages`
+    std::size_t count = 0;        ///< of those
+    std::vector<Doubt> doubts;
+    std::vector<Extreme> extremes;
+    std::set<std::string> gaps;
+    bool has_read = false;
+  };
+
   std::vector<Damage> damages = {};
   std::vector<Doubt> doubts = {};
   std::vector<Extreme> extremes = {};
   std::set<std::string> gaps = {};  ///< what is not covered
   bool has_read = false;
 
-  Json report() const;
+  Report report() const;
   /// Returns the damage that needs no look at other shards.
   std::optional<Damage> alone() const;
 };
+BYZCCL_JSON_FIELDS(ValueSearch::Doubt, damage, extreme)
+BYZCCL_JSON_FIELDS(ValueSearch::Report, worst, count, doubts, extremes, gaps, has_read)
 
 /// Judges the reports of ValueSearch. It is the same on all ranks.
 class DamageJudge {
  public:
-  static Json merge(const ReportsByRank& reports);
-  /// Returns the huge values that other shards have shown to be parts of masks.
-  static std::vector<Extreme> masks_in(const Json& merged);
+  struct Merged {
+    std::vector<int> ranks;       ///< those with damage, the gravest first
+    std::optional<Damage> worst;  ///< that of the first of them
+    std::set<std::string> gaps;
+    bool has_read = false;
+    std::set<Extreme> masks;  ///< the huge values that other shards have shown to be parts of masks
+  };
+
+  static Merged merge(const ByRank<ValueSearch::Report>& reports);
   /// Judges a merge() after which no repair or broadcast can save the model.
-  static Findings ruin(const Monitor& monitor, std::int64_t step, const Json& merged);
+  static Findings ruin(const Monitor& monitor, std::int64_t step, const Merged& merged);
 
   /// @param repairs        whether a replica that differs from the majority is repaired
   /// @param knows_modules  returns whether the model is known; by default it is
-  Findings judge(const Monitor& monitor, std::int64_t step, const Json& merged, bool repairs,
+  Findings judge(const Monitor& monitor, std::int64_t step, const Merged& merged, bool repairs,
                  const std::function<bool()>& knows_modules = {});
 
  private:
@@ -95,5 +114,6 @@ class DamageJudge {
   bool could_last_ = true;             // that damage
   std::optional<std::int64_t> first_check_;
 };
+BYZCCL_JSON_FIELDS(DamageJudge::Merged, ranks, worst, gaps, has_read, masks)
 
 }  // namespace byzccl::health

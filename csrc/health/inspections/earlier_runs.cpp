@@ -22,9 +22,6 @@ namespace {
 /// The others wait so long for the lowest rank to say whether the job may start.
 constexpr std::chrono::seconds kPatienceAtStart{60};
 
-/// The devices, the hosts, and the releases so far.
-using ListedFaults = std::tuple<std::set<Machine>, std::set<std::string>, int>;
-
 int releases_so_far(const Monitor& monitor) {
   int total = 0;
   for (const auto& [job_rank, count] : monitor.record().releases()) total += count;
@@ -83,18 +80,18 @@ std::string answer_of_lowest(const Monitor& monitor, const std::string& own) {
 
 }  // namespace
 
-Json KnownFaults::report(const Monitor& monitor) {
-  if (!monitor.ranks().speaks()) return ListedFaults({}, {}, releases_so_far(monitor));
-  return ListedFaults(monitor.verdicts().known_faults(), monitor.verdicts().listed_hosts(),
-                      releases_so_far(monitor));
+KnownFaults::Report KnownFaults::report(const Monitor& monitor) {
+  if (!monitor.ranks().speaks()) return {{}, {}, releases_so_far(monitor)};
+  const Verdicts& verdicts = monitor.verdicts();
+  return {verdicts.known_faults(), verdicts.listed_hosts(), releases_so_far(monitor)};
 }
 
-Json KnownFaults::merge(const Monitor& monitor, const ReportsByRank& reports,
-                        const std::function<std::vector<Machine>()>& all_machines) {
-  ListedFaults most;
-  const Json* last = nullptr;
+KnownFaults::Merged KnownFaults::merge(const Monitor& monitor, const ByRank<Report>& reports,
+                                       const std::function<std::vector<Machine>()>& all_machines) {
+  const auto order = [](const Report& x) { return std::tie(x.devices, x.hosts, x.releases); };
+  Report most;
   for (const auto& [rank, report] : reports) {
-    if (std::exchange(last, report) != report) most = std::max(most, report->get<ListedFaults>());
+    if (order(most) < order(*report)) most = *report;
   }
   const auto& [devices, hosts, releases] = most;
   std::vector<int> ranks;
@@ -114,15 +111,13 @@ Json KnownFaults::merge(const Monitor& monitor, const ReportsByRank& reports,
       if (devices.contains(own) && sharers[own] == 1) identified.push_back(rank);
     }
   }
-  return {{"ranks", ranks}, {"identified", identified}, {"releases", releases}};
+  return {ranks, identified, releases};
 }
 
-Findings KnownFaults::judge(const Monitor& monitor, std::int64_t step, const Json& merged) {
-  const auto ranks = merged.at("ranks").get<std::vector<int>>();
-  if (ranks.empty()) return {Passed{step}};
-  if (merged.at("releases").get<int>() != releases_so_far(monitor))
-    return {NotCovered{.blocks = true}};
-  return {Distrusted{step, ranks, merged.at("identified").get<std::vector<int>>()}};
+Findings KnownFaults::judge(const Monitor& monitor, std::int64_t step, const Merged& merged) {
+  if (merged.ranks.empty()) return {Passed{step}};
+  if (merged.releases != releases_so_far(monitor)) return {NotCovered{.blocks = true}};
+  return {Distrusted{step, merged.ranks, merged.identified}};
 }
 
 Findings RepeatedFailures::ask(const Monitor& monitor, const Start& start) {

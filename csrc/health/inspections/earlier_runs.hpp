@@ -6,11 +6,13 @@
 
 #include <cstdint>
 #include <functional>
+#include <set>
 #include <string>
 #include <vector>
 
 #include "csrc/health/findings.hpp"
-#include "csrc/health/inspections/reports.hpp"
+#include "csrc/health/inspections/inspection.hpp"
+#include "csrc/health/ranks.hpp"
 
 namespace byzccl::health {
 
@@ -18,12 +20,26 @@ namespace byzccl::health {
 struct KnownFaults {
   static constexpr const char* kName = kKnownFaults;
 
-  static Json report(const Monitor& monitor);
+  struct Report {
+    std::set<Machine> devices;    ///< as Verdicts::known_faults() on the lowest rank
+    std::set<std::string> hosts;  ///< as Verdicts::listed_hosts() there
+    int releases = 0;             ///< so far
+  };
+  /// The first two members are those of Distrusted.
+  struct Merged {
+    std::vector<int> ranks;
+    std::vector<int> identified;
+    int releases = 0;  ///< A later release outdates the result.
+  };
+
+  static Report report(const Monitor& monitor);
   /// @param all_machines  returns those of all ranks, if that is faster than Ranks::machine
-  static Json merge(const Monitor& monitor, const ReportsByRank& reports,
-                    const std::function<std::vector<Machine>()>& all_machines = {});
-  static Findings judge(const Monitor& monitor, std::int64_t step, const Json& merged);
+  static Merged merge(const Monitor& monitor, const ByRank<Report>& reports,
+                      const std::function<std::vector<Machine>()>& all_machines = {});
+  static Findings judge(const Monitor& monitor, std::int64_t step, const Merged& merged);
 };
+BYZCCL_JSON_FIELDS(KnownFaults::Report, devices, hosts, releases)
+BYZCCL_JSON_FIELDS(KnownFaults::Merged, ranks, identified, releases)
 
 /// Refuses a third attempt after two have stopped at the same step from the same start. It has no
 /// part in a check.

@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "csrc/health/findings.hpp"
-#include "csrc/health/inspections/reports.hpp"
+#include "csrc/health/inspections/inspection.hpp"
 #include "csrc/health/step.hpp"
 
 namespace byzccl::health {

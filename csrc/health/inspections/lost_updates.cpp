@@ -111,20 +111,16 @@ void LostUpdates::after_load() {
   ends_.clear();
 }
 
-Json LostUpdates::report() const { return first_; }
-
-Json LostUpdates::merge(const ReportsByRank& reports) {
-  std::optional<std::int64_t> first;
-  for (const auto& [rank, report] : reports) {
-    if (report->is_null()) continue;
-    const auto own = report->get<std::int64_t>();
-    first = std::min(first.value_or(own), own);
+LostUpdates::Loss LostUpdates::merge(const ByRank<Loss>& reports) {
+  Loss earliest;
+  for (const auto& [rank, own] : reports) {
+    if (own->first && (!earliest.first || own->first < earliest.first)) earliest = *own;
   }
-  return first;
+  return earliest;
 }
 
-Findings LostUpdates::judge(std::int64_t step, const Json& merged) {
-  if (!merged.is_null()) return give_up(step, merged.get<std::int64_t>(), kMostLost);
+Findings LostUpdates::judge(std::int64_t step, const Loss& merged) {
+  if (merged.first) return give_up(step, *merged.first, kMostLost);
   return is_damaged_ ? Findings() : Findings{Passed{step}};
 }
 

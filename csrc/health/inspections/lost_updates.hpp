@@ -9,7 +9,7 @@
 #include <optional>
 
 #include "csrc/health/findings.hpp"
-#include "csrc/health/inspections/reports.hpp"
+#include "csrc/health/inspections/inspection.hpp"
 #include "csrc/health/step.hpp"
 
 namespace byzccl::health {
@@ -46,9 +46,14 @@ class LostUpdates {
   /// The model may have got other values, from a checkpoint or from another rank.
   void after_load();
 
-  Json report() const;
-  static Json merge(const ReportsByRank& reports);
-  Findings judge(std::int64_t step, const Json& merged);
+  /// Both a rank's report and the merged result.
+  struct Loss {
+    /// The step in which the first run of too many lost updates has begun.
+    std::optional<std::int64_t> first = std::nullopt;
+  };
+  Loss report() const { return {first_}; }
+  static Loss merge(const ByRank<Loss>& reports);
+  Findings judge(std::int64_t step, const Loss& merged);
 
  private:
   struct End {
@@ -86,5 +91,6 @@ class LostUpdates {
   // That run has begun no earlier. Its length would overstate its steps if it includes replays.
   std::int64_t before_own_run_ = 0;
 };
+BYZCCL_JSON_FIELDS(LostUpdates::Loss, first)
 
 }  // namespace byzccl::health

@@ -2,12 +2,21 @@
 #include "csrc/health/inspections/replica_findings.hpp"
 
 #include <algorithm>
+#include <array>
+#include <byzccl/error.hpp>
 #include <cstddef>
 
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
 namespace {
+
+using enum Difference::Kind;
+
+/// These are in the order of Difference::Kind.
+constexpr std::array<std::string_view, 4> kKindNames{"damaged", "differs", "tie", "rounding"};
+constexpr std::array kCodesOfKinds{"replica-mismatch", "replica-changed", "replicas-split",
+                                   "replica-rounding"};
 
 /// The second may be for another fault. If a third is needed, the cause is still there.
 constexpr int kMostRepairs = 2;
@@ -21,12 +30,13 @@ std::string first_four(std::vector<std::string> items, const char* between) {
   return join(items, between);
 }
 
-Notice notice_of_difference(const Ranks& ranks, std::int64_t step,
-                            const ReplicaFindings::Difference& difference, bool heals) {
+Notice notice_of_difference(const Ranks& ranks, std::int64_t step, const Difference& difference,
+                            bool heals) {
   const auto& [kind, groups, parameter] = difference;
-  if (kind == "damaged") {
+  const char* const code = kCodesOfKinds.at(static_cast<std::size_t>(kind));
+  if (kind == kDamaged) {
     const int rank = groups.at(0).at(0);
-    return {.code = "replica-mismatch",
+    return {.code = code,
             .step = step,
             .values = {{"who", ranks.name({rank})},
                        {"parameter", parameter},
@@ -41,9 +51,7 @@ Notice notice_of_difference(const Ranks& ranks, std::int64_t step,
     shown.push_back(first_four(numbers, ", "));
   }
   const std::string listed = first_four(shown, " | ");
-  const std::map<std::string, std::string> codes = {
-      {"differs", "replica-changed"}, {"tie", "replicas-split"}, {"rounding", "replica-rounding"}};
-  return {.code = codes.at(kind),
+  return {.code = code,
           .step = step,
           .values = {{"parameter", parameter}, {"groups", listed}},
           .key = Json::array({parameter, listed})};
@@ -58,6 +66,19 @@ Notice notice_of_undone_repair(const Ranks& ranks, std::int64_t step, int rank,
 }
 
 }  // namespace
+
+void to_json(Json& json, const Difference& difference) {
+  const std::string kind(kKindNames.at(static_cast<std::size_t>(difference.kind)));
+  json = Json::array({kind, difference.groups, difference.place});
+}
+
+void from_json(const Json& json, Difference& difference) {
+  const auto kind = std::ranges::find(kKindNames, json.at(0).get<std::string>());
+  BYZCCL_CHECK(kind != kKindNames.end(), "a difference between replicas has an unknown kind");
+  difference.kind = static_cast<Difference::Kind>(kind - kKindNames.begin());
+  json.at(1).get_to(difference.groups);
+  json.at(2).get_to(difference.place);
+}
 
 ReplicaFindings::Repair ReplicaFindings::note_repair(const Monitor& monitor, const Check& check,
                                                      int rank) {
@@ -78,8 +99,8 @@ ReplicaFindings::Repair ReplicaFindings::note_repair(const Monitor& monitor, con
 
 Findings ReplicaFindings::conclude_repairs(const Monitor& monitor, std::int64_t step) {
   const auto is_equal = [&](int rank) {
-    return !lasting_.contains({"damaged", rank}) && !lasting_.contains({"differs", rank}) &&
-           !lasting_.contains({"tie", kNoRank});
+    return !lasting_.contains({kDamaged, rank}) && !lasting_.contains({kDiffers, rank}) &&
+           !lasting_.contains({kTie, kNoRank});
   };
   const Ranks& ranks = monitor.ranks();
   Findings found;
@@ -99,41 +120,44 @@ Findings ReplicaFindings::conclude_repairs(const Monitor& monitor, std::int64_t 
   return found;
 }
 
-Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check) {
+Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check,
+                                 const ReplicaOutcome& outcome) {
+  confirmation_.note_accepted(outcome);
   const std::int64_t step = check.step;
   const bool heals = monitor.settings().enforces && check.can_repair;
-  std::set<std::pair<std::string, int>> known = std::exchange(lasting_, {});
-  for (const int rank : rounded_) known.emplace("rounding", rank);
+  std::set<std::pair<Difference::Kind, int>> known = std::exchange(lasting_, {});
+  for (const int rank : rounded_) known.emplace(kRounding, rank);
   const std::map<int, std::int64_t> before = std::exchange(damaged_since_, {});
   const int resumptions = monitor.record().resumptions();
   if (std::exchange(resumptions_, resumptions) != resumptions) repairs_.clear();
   // A fault changes one parameter of equal replicas. A healthy program may let them drift apart,
   // as with stochastic rounding, or with a layer that each rank initializes from its first batch.
-  if (check.unequal.empty() || !were_equal_.has_value())
-    were_equal_ = check.unequal.empty() || check.is_final;
-  const bool is_like_fault = were_equal_ == true && check.unequal.size() == 1 && !check.has_bypass;
+  if (outcome.unequal.empty() || !were_equal_.has_value())
+    were_equal_ = outcome.unequal.empty() || check.is_final;
+  const bool is_like_fault =
+      were_equal_ == true && outcome.unequal.size() == 1 && !outcome.has_bypass;
   Findings found;
-  if (check.is_partial) found.emplace_back(NotCovered{kUncomparedTensors});
-  for (const Difference& difference : check.differences) {
-    const std::string& kind = std::get<0>(difference);
-    const int rank = std::get<1>(difference).at(0).at(0);
-    const std::pair identity(kind, kind == "tie" ? kNoRank : rank);  // All ties are one.
+  if (outcome.is_partial) found.emplace_back(NotCovered{kUncomparedTensors});
+  for (const Difference& difference : outcome.findings) {
+    const Difference::Kind kind = difference.kind;
+    const int rank = difference.groups.at(0).at(0);
+    const std::pair identity(kind, kind == kTie ? kNoRank : rank);  // All ties are one.
     const Repair repair =
-        kind == "damaged" && heals ? note_repair(monitor, check, rank) : Repair::kKnown;
+        kind == kDamaged && heals ? note_repair(monitor, check, rank) : Repair::kKnown;
     const bool is_unknown = known.insert(identity).second;
     const bool is_new = repair == Repair::kNew || (repair == Repair::kKnown && is_unknown);
     lasting_.insert(identity);
     const Notice notice = notice_of_difference(monitor.ranks(), step, difference, heals);
-    if (is_new && kind == "rounding") {
+    if (is_new && kind == kRounding) {
       rounded_.insert(rank);
       found.emplace_back(notice);
     } else if (is_new) {
       Failed failed{step, notice};
-      if (kind == "damaged") failed.ranks.push_back(rank);
+      if (kind == kDamaged) failed.ranks.push_back(rank);
       found.emplace_back(std::move(failed));
     }
-    bool is_ruin = kind == "tie" && (is_like_fault || monitor.settings().counts_unproven_damage());
-    if (kind == "damaged") {
+    bool is_ruin = kind == kTie && (is_like_fault || monitor.settings().counts_unproven_damage());
+    if (kind == kDamaged) {
       const std::int64_t since = damaged_since_[rank] =
           before.contains(rank) ? before.at(rank) : step;
       // The program may call check_replicas() until the first check after the warning.
@@ -141,16 +165,14 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check) {
       is_ruin = (is_ignored && !heals) || check.is_final;
     }
     if (repair == Repair::kInVain) {
-      const std::string& parameter = std::get<2>(difference);
       found.emplace_back(
-          Damaged{step, notice_of_undone_repair(monitor.ranks(), step, rank, parameter)});
+          Damaged{step, notice_of_undone_repair(monitor.ranks(), step, rank, difference.place)});
     } else if (is_ruin) {
       found.emplace_back(Damaged{.step = step, .notice = notice, .is_logged = true});
     }
   }
   for (Finding& each : conclude_repairs(monitor, step)) found.push_back(std::move(each));
-  const bool differs = !damaged_since_.empty() ||
-                       std::ranges::any_of(check.unequal, [](const auto& x) { return x.second; });
+  const bool differs = !damaged_since_.empty() || is_beyond_rounding(outcome.unequal);
   found.push_back(differs ? Finding(Failed{step}) : Finding(Passed{step}));
   return found;
 }

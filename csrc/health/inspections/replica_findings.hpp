@@ -8,12 +8,11 @@
 #include <optional>
 #include <set>
 #include <string>
-#include <tuple>
 #include <utility>
-#include <vector>
 
 #include "csrc/health/findings.hpp"
-#include "csrc/health/inspections/reports.hpp"
+#include "csrc/health/inspections/confirmation.hpp"
+#include "csrc/health/inspections/inspection.hpp"
 
 namespace byzccl::health {
 
@@ -24,25 +23,24 @@ inline constexpr std::int64_t kStepsUntilRepair = 8;
 
 /// Reports each difference once while it lasts, and the outcome of each repair. It is the same on
 /// all ranks.
+///
+/// The first check that finds a repaired replica equal logs "repair-held". Damage in a check after
+/// the repair may be another fault, and gets another repair. The third time in a row is damage.
+/// Only a check after further training ends such a series, so the second look of check_model() does
+/// not.
 class ReplicaFindings {
  public:
-  /// A kind ("damaged", "differs", "tie" or "rounding"), groups of ranks, and a place.
-  using Difference = std::tuple<std::string, std::vector<std::vector<int>>, std::string>;
-
   struct Check {
     std::int64_t step = 0;
-    std::vector<Difference> differences = {};
-    /// For each parameter that differs, whether it does so beyond rounding.
-    std::map<std::string, bool> unequal = {};
-    bool is_partial = false;  ///< whether some rank holds tensors that are compared with no replica
     bool can_repair = false;
     bool is_final = false;  ///< whether a damaged replica has no further chance of a repair
-    /// As Reporter::has_seen_bypass() on any rank. Replicas may then differ by design.
-    bool has_bypass = false;
   };
 
+  /// Ask it before accept(), except in check_model().
+  Confirmation& confirmation() { return confirmation_; }
+  const Confirmation& confirmation() const { return confirmation_; }
   /// The last finding is Passed or Failed.
-  Findings accept(const Monitor& monitor, const Check& check);
+  Findings accept(const Monitor& monitor, const Check& check, const ReplicaOutcome& outcome);
   /// The number of replicas that the last check has found damaged.
   std::int64_t damaged_replicas() const { return std::ssize(damaged_since_); }
 
@@ -59,7 +57,8 @@ class ReplicaFindings {
   Repair note_repair(const Monitor& monitor, const Check& check, int rank);
   Findings conclude_repairs(const Monitor& monitor, std::int64_t step);
 
-  std::set<std::pair<std::string, int>> lasting_;  // the last check's kinds with their ranks
+  Confirmation confirmation_;
+  std::set<std::pair<Difference::Kind, int>> lasting_;  // the last check's kinds with their ranks
   std::set<int> rounded_;
   // In some check. If the first one is final, nothing says that they ever were not.
   std::optional<bool> were_equal_;

@@ -37,12 +37,13 @@ std::deque<Job> connected_jobs(int size, const Settings& settings = {}) {
 }
 
 /// Reports and results travel as text.
-Json merged_searches(const std::vector<ValueSearch>& searches) {
-  std::deque<Json> texts;
-  ReportsByRank reports;
+DamageJudge::Merged merged_searches(const std::vector<ValueSearch>& searches) {
+  std::deque<std::string> texts;
+  TextsByRank reports;
   for (int rank = 0; rank < std::ssize(searches); ++rank)
-    reports[rank] = &texts.emplace_back(parse_json(json_text(searches[rank].report())));
-  return parse_json(json_text(DamageJudge::merge(reports)));
+    reports[rank] = texts.emplace_back(json_text(searches[rank].report()));
+  return from_text<DamageJudge::Merged>(
+      json_text(DamageJudge::merge(ParsedReports<ValueSearch::Report>(reports).by_rank)));
 }
 
 template <class Kind>
@@ -76,8 +77,8 @@ TEST_CASE("-inf in one shard is damage, and in two it may be a mask") {
     return ValueSearch{.doubts = {{{"w"}, extreme}}, .extremes = {extreme}, .has_read = true};
   };
   const Job job(2);
-  const Json one = merged_searches({shard("0"), {.has_read = true}});
-  const Json both = merged_searches({shard("0"), shard("1")});
+  const auto one = merged_searches({shard("0"), {.has_read = true}});
+  const auto both = merged_searches({shard("0"), shard("1")});
   CHECK(ends_with<Damaged>(DamageJudge().judge(job.monitor, 0, one, /*repairs=*/false)));
   CHECK(ends_with<Failed>(DamageJudge().judge(job.monitor, 0, both, /*repairs=*/false)));
   CHECK(DamageJudge::ruin(job.monitor, 0, both).empty());
@@ -87,7 +88,7 @@ TEST_CASE("a damaged minority has time for its repair, and a majority has none")
   const Job job(3, {.enforces = true, .verify_every = 10});
   const ValueSearch sound{.has_read = true};
   const ValueSearch damaged{.damages = {{"w"}, {"v"}}, .has_read = true};
-  const Json minority = merged_searches({sound, damaged, sound});
+  const auto minority = merged_searches({sound, damaged, sound});
   DamageJudge judge;
   const Failed first = std::get<Failed>(judge.judge(job.monitor, 0, minority, true).back());
   CHECK(first.notice->values.at("tensors") == Json("w and 1 more tensors"));
@@ -119,7 +120,7 @@ TEST_CASE("fifty lost updates are damage until a checkpoint is loaded") {
   }
   CHECK(damaged == Steps{55});
   CHECK(job.host.codes() == Codes{"non-finite-steps", "updates-lost"});
-  CHECK(lost.report() == Json(5));
+  CHECK(lost.report().first == 5);
   CHECK(lost.judge(70, {}).empty());
   lost.after_load();
   CHECK(ends_with<Passed>(lost.judge(80, lost.report())));
@@ -130,7 +131,7 @@ TEST_CASE("the updates that one rank has lost reach the others in a check") {
   LostUpdates own;
   LostUpdates other;
   CHECK(own.after_step(job.monitor, {59}, {.own_run = 50}).empty());
-  const Json reports[] = {other.report(), own.report()};
+  const LostUpdates::Loss reports[] = {other.report(), own.report()};
   const Findings found = other.judge(60, LostUpdates::merge({{0, reports}, {1, reports + 1}}));
   CHECK(std::get<Revoked>(found.front()).step == 11);
   CHECK(ends_with<Damaged>(found));
@@ -162,14 +163,14 @@ TEST_CASE("in a stall, all ranks learn of one rank's damage in the same step") {
 TEST_CASE("a device that an earlier run has confirmed is distrusted until its release") {
   Job job(3);
   job.monitor.resume({.faulty = {{Machine{"node-1"}, 7}}});
-  const Json report = KnownFaults::report(job.monitor);
-  const Json merged = KnownFaults::merge(job.monitor, {{0, &report}});
+  const auto report = KnownFaults::report(job.monitor);
+  const auto merged = KnownFaults::merge(job.monitor, {{0, &report}});
   const auto found = std::get<Distrusted>(KnownFaults::judge(job.monitor, 0, merged).back());
   CHECK(found.identified == std::vector{1});
   job.monitor.verdicts().release(1);
   CHECK(ends_with<NotCovered>(KnownFaults::judge(job.monitor, 0, merged)));
-  const Json later = KnownFaults::report(job.monitor);
-  const Json cleared = KnownFaults::merge(job.monitor, {{0, &later}});
+  const auto later = KnownFaults::report(job.monitor);
+  const auto cleared = KnownFaults::merge(job.monitor, {{0, &later}});
   CHECK(ends_with<Passed>(KnownFaults::judge(job.monitor, 1, cleared)));
 }
 
@@ -195,23 +196,24 @@ TEST_CASE("a difference between replicas is reported once, and is damage unless 
   Job job(4, {.enforces = true});
   ReplicaFindings replicas;
   for (const std::int64_t step : {0, 5}) {
-    const ReplicaFindings::Check check{
-        step, {{"damaged", {{2}, {0, 1, 3}}, "w"}}, {{"w", true}}, false, can_repair};
-    job.monitor.take_all(kReplicas, replicas.accept(job.monitor, check));
+    const ReplicaOutcome outcome{
+        {{Difference::Kind::kDamaged, {{2}, {0, 1, 3}}, "w"}}, {}, {{"w", true}}};
+    job.monitor.take_all(kReplicas, replicas.accept(job.monitor, {step, can_repair}, outcome));
     CHECK(job.monitor.record().damage().empty() == (can_repair || step == 0));
   }
   CHECK(job.host.codes() == Codes{"replica-mismatch"});
   CHECK(replicas.damaged_replicas() == 1);
-  CHECK(ends_with<Passed>(replicas.accept(job.monitor, {20})));
+  CHECK(ends_with<Passed>(replicas.accept(job.monitor, {20}, {})));
 }
 
 TEST_CASE("a replica that needs a third repair without having trained soundly is damage") {
   Job job(4, {.enforces = true});
   ReplicaFindings replicas;
   const auto check = [&](std::int64_t step, bool is_damaged) {
-    ReplicaFindings::Check found{.step = step, .can_repair = true};
-    if (is_damaged) found.differences = {{"damaged", {{2}, {0, 1, 3}}, "w\n\x1b[2J"}};
-    job.monitor.take_all(kReplicas, replicas.accept(job.monitor, found));
+    ReplicaOutcome found;
+    if (is_damaged) found.findings = {{Difference::Kind::kDamaged, {{2}, {0, 1, 3}}, "w\n\x1b[2J"}};
+    job.monitor.take_all(kReplicas,
+                         replicas.accept(job.monitor, {step, /*can_repair=*/true}, found));
     return job.monitor.record().damage().empty();
   };
   for (const std::int64_t step : {0, 1, 2, 10}) REQUIRE(check(step, true));

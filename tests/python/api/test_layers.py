@@ -95,7 +95,7 @@ def test_the_checks_only_read_the_monitor():
     text = "".join(
         MODULES[f"byzccl._monitor.verifier.{name}"].read_text() for name in ("checks", "watched")
     )
-    queries = {"inspections", "is_faulty", "merge", "model", "moment", "report", "root"}
+    queries = {"inspections", "model", "moment", "root"}
     assert set(re.findall(r"monitor\.(\w+)\(", text)) <= queries
 
 

@@ -2,10 +2,11 @@
 """Damage after the last check: check_model() before a save, and the inspection at the end."""
 
 import gc
+import signal
 import subprocess
 import sys
-import time
 import weakref
+from threading import Timer, get_ident
 from unittest.mock import patch
 
 import pytest
@@ -17,7 +18,6 @@ from torch import nan
 import byzccl
 from byzccl import _C, DamagedModelError, newest_clean_checkpoint
 from byzccl._base.arguments import to_local
-from byzccl._monitor.verifier import meetings
 from ranks import listen, on_ranks
 from verified import clean_step
 
@@ -121,20 +121,19 @@ def test_check_model_names_a_rank_that_does_not_call_it(rank):
 
 
 @on_ranks(3, limit=120)
-def test_rank_0_keeps_its_store_until_all_have_the_result_of_check_model(rank, tmp_path):
+def test_a_signal_handler_may_end_the_wait_for_other_ranks(rank):
+    def handle(*_):
+        raise TimeoutError("from the handler")
+
     robust, _ = (job := Ddp()).monitored("robustify", 4)
     job.train(2)
-    wait_until = meetings.wait_until
-
-    def wait_as_in_a_large_job(*arguments):
-        time.sleep(1)
-        has_result = wait_until(*arguments)
-        (tmp_path / str(rank)).touch()
-        return has_result
-
-    with patch.object(meetings, "wait_until", wait_as_in_a_large_job if rank else wait_until):
-        assert robust.check_model()
-    assert rank or ((tmp_path / "1").exists() and (tmp_path / "2").exists())
+    if rank == 1:
+        before = signal.signal(signal.SIGUSR1, handle)
+        Timer(0.5, signal.pthread_kill, [get_ident(), signal.SIGUSR1]).start()
+        with pytest.raises(TimeoutError, match="from the handler"):
+            robust.check_model()
+        signal.signal(signal.SIGUSR1, before)
+    dist.barrier()
 
 
 @pytest.mark.parametrize("entry", ENTRIES)

@@ -46,6 +46,7 @@ def test_a_wrong_collective_in_the_last_step_stops_the_job(rank, call, waiting, 
             close() if call == "close" else owner.check_model()
         close()
     assert logged(log, "collective", "step", "failed") == [(4, True)]
+    assert owner.metrics()["byzccl/wrong_collectives"] == 1
     assert set(logged(log, "judged", "step", "sound")) == {(5, False)}
 
 
@@ -145,7 +146,7 @@ def test_a_signal_handler_may_interrupt_any_function(entry, tmp_path):
     is_last = False
 
     def handle(_, frame):
-        is_in_merge = frame.f_back.f_code.co_name == "merge_attachments"
+        is_in_merge = frame.f_back.f_code.co_name == "merge"
         if is_in_merge or not is_last:  # Otherwise the handler would be the one that merges.
             owner.verified(), owner.metrics(), owner.verdicts()
         if is_in_merge and is_last:

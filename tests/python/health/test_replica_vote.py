@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """The comparison of replicas, among ranks that take turns in this process."""
 
-import json
 import zlib
 from unittest.mock import patch
 
@@ -42,10 +41,10 @@ class Job:
         for record, optimizers in zip(self.records, self.optimizers, strict=True):
             for optimizer in optimizers:
                 record.optimizers.note(optimizer)
-        reports = {k: record.report(self.step) for k, record in enumerate(self.records)}
-        self.outcome = json.dumps(self.records[-1].merge(reports))
+        reports = {k: record.together().report(self.step) for k, record in enumerate(self.records)}
+        self.outcome = self.records[-1].together().merge(reports)
         for record in self.records:
-            record.judge(self.step, json.loads(self.outcome))
+            record.together().judge(self.step, self.outcome)
             record.passed(self.step)
         (clean,) = {each.last_clean_step for each in self.records}
         return clean == self.step

@@ -11,15 +11,26 @@ import torch.distributed.checkpoint as dcp
 from monitors import Scripted
 
 import byzccl
-from byzccl import CollectiveError, newest_clean_checkpoint
+from byzccl import _C, CollectiveError, newest_clean_checkpoint
 from byzccl._base.machine import Machine
 from byzccl._base.verdict import Diagnosis
 from byzccl._monitor.advice import Moment
 from byzccl._monitor.findings import Failed, Notice
-from byzccl._monitor.verifier.checks import Checks
+from byzccl._monitor.monitor import Source
 from views import entries_of, top
 
 START = 1_800_000_000  # 2027-01-15 08:00:00 UTC
+
+
+class Operators(Source):
+    name, wrong = "operators", 0
+
+    def count(self, call):
+        self.wrong += 1
+        return _C.wrong_collective(call)
+
+    def metrics(self):
+        return {"wrong_collectives": self.wrong}
 
 
 class Job:
@@ -33,8 +44,7 @@ class Job:
         """`faults` has the outcome of each check that fails."""
         machines, faults = [Machine(host, "") for host in hosts], dict(faults)
         health = Scripted(machines, self.log, verify_every=10, **options)
-        self.checks = Checks(health)
-        health.take(self.checks.name, self.checks.finish(health))
+        self.checks = Operators()
         health.add(self.checks)
         health.load_state_dict(state or {}, first)
         for step in range(first, end):

@@ -66,8 +66,8 @@ def broken(place):
 
 PLACES = [
     "_monitor.verifier.checks.follow_launches",
-    "_monitor.verifier.checks.texts_of",
-    "_monitor.verifier.checks.merge_attachments",
+    "_monitor.monitor.Inspection.texts",
+    "_monitor.sources.finite_values.FiniteValues.merge",
     "_monitor.verifier.unseen.Unseen.describe",
     "_monitor.replicas.replica_comparison.sketches",
 ]

@@ -140,14 +140,6 @@ class CheckArrived:
 
 
 @dataclass(frozen=True)
-class Diagnosed:
-    """What a check says about the devices, by rank."""
-
-    step: int
-    diagnoses: Mapping[int, Diagnosis]
-
-
-@dataclass(frozen=True)
 class DiagnosedElsewhere:
     """What another group of the job has found about one of its devices."""
 
@@ -165,20 +157,6 @@ class Withdrawn:
 
     step: int
     job_rank: int
-
-
-@dataclass(frozen=True)
-class Inspected:
-    """What a check has carried for the monitor."""
-
-    step: int
-    moment: Moment | None
-    """Monitor.moment() of the lowest rank."""
-    merged: dict[str, Any] | str | None
-    """The result of Monitor.merge(), if the model was inspected."""
-    is_extra: bool
-    delay: int
-    """The steps that the result has taken to arrive."""
 
 
 @dataclass(frozen=True)
@@ -205,10 +183,8 @@ class StepBegins:
 
 Finding: TypeAlias = (
     CheckArrived
-    | Diagnosed
     | DiagnosedElsewhere
     | Withdrawn
-    | Inspected
     | CheckEnded
     | Missed
     | StepBegins

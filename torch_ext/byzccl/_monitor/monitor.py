@@ -6,12 +6,13 @@ That core, csrc/health/monitor.hpp, decides and acts. docs/internals/architectur
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import threading
 import time
 import weakref
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -22,22 +23,13 @@ import torch
 from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
-from byzccl._base.interrupts import is_interrupt
 from byzccl._base.process_end import identity_of
 from byzccl._base.ranks import Ranks
 from byzccl._base.settings import Settings
-from byzccl._base.user_input import error_line, user_path
+from byzccl._base.user_input import user_path
 from byzccl._messages import Logged, failure, recorders, say, unrecorded
 from byzccl._monitor.advice import Moment
-from byzccl._monitor.findings import (
-    CheckEnded,
-    Diagnosed,
-    Entry,
-    Finding,
-    Inspected,
-    Missed,
-    StepBegins,
-)
+from byzccl._monitor.findings import CheckEnded, Entry, Finding, StepBegins
 from byzccl._monitor.model import WeakModel
 from byzccl._monitor.optimizer_loads import OptimizerLoads
 from byzccl._monitor.optimizers import Optimizers
@@ -146,13 +138,30 @@ class Source:
         return ()
 
 
+@dataclass
+class _Details:
+    """Stands for the details of one report on the merging rank."""
+
+    fetch: Callable[[int], bytes | None]
+    rank: int
+
+    @cached_property
+    def _all(self) -> Any:
+        return json.loads(self.fetch(self.rank) or "null")
+
+    def __getitem__(self, key: str) -> Any:
+        return None if self._all is None else self._all[key]
+
+
 class Inspection(Source):
     """A source that looks at the model in each periodic check. No step is clean unless it passes.
 
-    Each rank makes a report(), one rank calls merge() on all of them, and each rank passes the
-    result to judge(). That needs no collective, so it cannot stall ranks that take different
-    numbers of steps. Reports and results travel as JSON.
+    csrc/health/inspections/inspection.hpp describes the methods, and calls them. Reports and
+    results travel as JSON.
     """
+
+    is_in_model_check = False
+    confirmation: _C.Confirmation | None = None
 
     def applies(self, monitor: Monitor) -> bool:
         return True
@@ -167,11 +176,21 @@ class Inspection(Source):
         """The model may have got other values, from a checkpoint or from another rank."""
 
     def report(self, monitor: Monitor, step: int) -> Any:
-        """It may wait for the device. If it raises, the check counts as missed."""
         raise NotImplementedError
 
+    def texts(self, monitor: Monitor, step: int) -> tuple[str, str]:
+        """Returns the report and its details."""
+        if isinstance(report := self.report(monitor, step), dict) and DETAILS in report:
+            return json.dumps(report | {DETAILS: None}), json.dumps(report[DETAILS])
+        return json.dumps(report), ""
+
+    def parse(self, text: bytes, fetch: Callable[[int], bytes | None], rank: int) -> Any:
+        """The ranks with the same text share the result, and the details of the first of them."""
+        if isinstance(report := json.loads(text), dict) and DETAILS in report:
+            report[DETAILS] = _Details(fetch, rank)
+        return report
+
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
-        """It must change nothing, so that any rank can do it for all."""
         raise NotImplementedError
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterable[Finding]:
@@ -408,12 +427,6 @@ class Monitor:
             match finding:
                 case StepBegins(step):
                     self.repair(step)
-                case Diagnosed(step, diagnoses):
-                    self.verdicts.publish(step, diagnoses)
-                case Inspected(step, moment, merged, is_extra, delay):
-                    self.checks.note_check(moment, delay)
-                    if merged is not None:
-                        self.judge(step, merged, is_extra)
                 case CheckEnded(step, devices):
                     self.checks.conclude(step, devices, [each.name for each in self.inspections()])
                 case _:
@@ -436,48 +449,9 @@ class Monitor:
         """Returns the present, for a step that is about to begin."""
         return Moment(step, time.time(), self.optimizers.updates_before(step))
 
-    def report(self, step: int, only: Sequence[Inspection] = ()) -> dict[str, Any] | str:
-        """Returns this rank's reports, or why it has none. Call it while nothing is verified."""
-        try:
-            return {each.name: each.report(self, step) for each in only or self.inspections()}
-        except Exception as error:  # A lack of memory, say, must not end the training.
-            if is_interrupt(error):
-                raise
-            return error_line(error)
-
-    def merge(
-        self, reports: Mapping[int, dict[str, Any] | str | None], only: Sequence[Inspection] = ()
-    ) -> dict[str, Any] | str:
-        """Returns what all ranks learn from their report(), or why they learn nothing."""
-        inspections, whole = only or self.inspections(), {}
-        for rank, report in sorted(reports.items()):
-            if not isinstance(report, dict) or any(x.name not in report for x in inspections):
-                why = report if isinstance(report, str) else "no report has arrived"
-                return f"the model of {self.ranks.name([rank])} could not be inspected: {why}"
-            whole[rank] = report
-        try:
-            return {
-                x.name: x.merge(self, {k: whole[k][x.name] for k in whole}) for x in inspections
-            }
-        except Exception as error:
-            if is_interrupt(error):
-                raise
-            return f"the reports on the model could not be compared: {error_line(error)}"
-
-    def judge(self, step: int, merged: dict[str, Any] | str, is_extra: bool = False) -> bool:
-        """Takes the result of merge(). Returns whether all inspections have passed."""
-        inspections = self.inspections()
-        if isinstance(merged, dict) and any(each.name not in merged for each in inspections):
-            merged = "only some ranks know the model"
-        if isinstance(merged, str):
-            names = [each.name for each in inspections]
-            self.checks.miss_inspections(names, Missed(step, merged, "inspection"))
-            return False
-        have_passed = True
-        for each in inspections:
-            findings = list(each.judge(self, step, merged[each.name]))
-            have_passed &= self.checks.take_inspection(each.name, step, findings, is_extra)
-        return have_passed
+    def together(self) -> _C.Inspections:
+        """Returns the inspections as one. It keeps the monitor alive."""
+        return _C.Inspections(self, self.inspections())
 
     def repairs(self) -> bool:
         """Returns whether a replica that differs from the majority is repaired."""

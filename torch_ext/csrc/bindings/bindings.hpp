@@ -125,6 +125,7 @@ void bind_health_functions(py::module_& m);
 void bind_health_monitor(py::module_& m);
 void bind_health_suspects(py::module_& m);
 void bind_health_inspections(py::module_& m);
+void bind_health_checks(py::module_& m);
 void bind_health_loop(py::module_& m);
 void bind_health_views(py::module_& m);
 
@@ -135,7 +136,7 @@ void bind_node(py::module_& m);
 /// already be bound.
 void bind_reducer(py::module_& m);
 
-/// Adds Membership, Newcomers, ReplicaVote, and the functions of elastic/reduction_sequence.hpp,
+/// Adds Membership, Newcomers, and the functions of elastic/reduction_sequence.hpp,
 /// elastic/drift.hpp and replicas/measurements.hpp.
 void bind_replicas(py::module_& m);
 

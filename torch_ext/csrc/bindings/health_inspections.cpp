@@ -11,13 +11,11 @@
 #include <string>
 #include <unordered_map>
 #include <utility>
-#include <variant>
 #include <vector>
 
 #include "csrc/health/inspections/earlier_runs.hpp"
 #include "csrc/health/inspections/gradient_notices.hpp"
 #include "csrc/health/inspections/lost_updates.hpp"
-#include "csrc/health/inspections/replica_findings.hpp"
 #include "csrc/health/inspections/stalls.hpp"
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/bindings/health.hpp"
@@ -34,20 +32,21 @@ using health::Monitor;
 using py::literals::operator""_a;
 
 /// Converts the reports by rank. It converts an object that ranks share only once.
+template <class Report>
 class ConvertedReports {
  public:
   explicit ConvertedReports(const py::dict& reports) {
     for (const auto& [rank, report] : reports) {
       const auto [place, is_new] = distinct_.try_emplace(report.ptr());
-      if (is_new) place->second = json_of(report);
-      by_rank.emplace_hint(by_rank.end(), rank.cast<int>(), &place->second);
+      if (is_new) place->second = as<Report>(report);
+      by_rank.emplace_hint(by_rank.end(), py::cast<int>(rank), &place->second);
     }
   }
 
-  health::ReportsByRank by_rank;
+  health::ByRank<Report> by_rank;
 
  private:
-  std::unordered_map<const PyObject*, Json> distinct_;
+  std::unordered_map<const PyObject*, Report> distinct_;
 };
 
 /// Returns a function that borrows `callable` for one call of a binding, or null for None.
@@ -78,6 +77,7 @@ std::vector<replicas::SavedTensor> saved_tensors_of(const py::list& saved, const
 }
 
 void bind_finite_values(py::module_& m) {
+  using health::DamageJudge;
   using replicas::FiniteValues;
   using replicas::SavedModel;
   py::class_<Damage>(m, "Damage").def("report_last", &Damage::report_last, "monitor"_a, "step"_a);
@@ -91,19 +91,32 @@ void bind_finite_values(py::module_& m) {
            "shards_state"_a = false, "shard_of"_a = py::none(), py::keep_alive<1, 7>());
   py::class_<FiniteValues>(m, "FiniteValues")
       .def(py::init<>())
-      .def("report", &FiniteValues::report, "monitor"_a, "model"_a)
+      .def(
+          "report",
+          [](FiniteValues& values, const Monitor& monitor, const SavedModel& model) {
+            return Json(values.report(monitor, model));
+          },
+          "monitor"_a, "model"_a)
       .def_static(
           "merge",
-          [](const py::dict& all) { return FiniteValues::merge(ConvertedReports(all).by_rank); },
+          [](const py::dict& all) {
+            return Json(DamageJudge::merge(ConvertedReports<FiniteValues::Report>(all).by_rank));
+          },
           "reports"_a)
       .def(
           "judge",
           [](FiniteValues& values, const Monitor& monitor, std::int64_t step, const Json& merged,
              bool repairs, const py::object& knows_modules) {
-            return values.judge(monitor, step, merged, repairs, borrowed<bool>(knows_modules));
+            return values.judge(monitor, step, merged.get<DamageJudge::Merged>(), repairs,
+                                borrowed<bool>(knows_modules));
           },
           "monitor"_a, "step"_a, "merged"_a, "repairs"_a, "knows_modules"_a)
-      .def_static("ruin", &FiniteValues::ruin, "monitor"_a, "step"_a, "merged"_a)
+      .def_static(
+          "ruin",
+          [](const Monitor& monitor, std::int64_t step, const Json& merged) {
+            return DamageJudge::ruin(monitor, step, merged.get<DamageJudge::Merged>());
+          },
+          "monitor"_a, "step"_a, "merged"_a)
       .def("search", &FiniteValues::search, "monitor"_a, "model"_a)
       .def("read_freed", &FiniteValues::read_freed, "monitor"_a, "model"_a)
       .def("damage_of_freed", &FiniteValues::damage_of_freed)
@@ -131,12 +144,19 @@ void bind_lost_updates(py::module_& m) {
       .def("was_non_finite", &LostUpdates::was_non_finite)
       .def("give_up", &LostUpdates::give_up, "step"_a, "first"_a, "count"_a)
       .def("after_load", &LostUpdates::after_load)
-      .def("report", &LostUpdates::report)
+      .def("report", [](const LostUpdates& self) { return Json(self.report()); })
       .def_static(
           "merge",
-          [](const py::dict& all) { return LostUpdates::merge(ConvertedReports(all).by_rank); },
+          [](const py::dict& all) {
+            return Json(LostUpdates::merge(ConvertedReports<LostUpdates::Loss>(all).by_rank));
+          },
           "reports"_a)
-      .def("judge", &LostUpdates::judge, "step"_a, "merged"_a);
+      .def(
+          "judge",
+          [](LostUpdates& self, std::int64_t step, const Json& merged) {
+            return self.judge(step, merged.get<LostUpdates::Loss>());
+          },
+          "step"_a, "merged"_a);
   m.attr("LONG_RUN") = LostUpdates::kLongRun;
   m.attr("LONG_START") = LostUpdates::kLongStart;
   m.attr("MOST_LOST") = LostUpdates::kMostLost;
@@ -175,16 +195,24 @@ void bind_earlier_runs(py::module_& m) {
   using health::KnownFaults;
   using health::RepeatedFailures;
   py::class_<KnownFaults>(m, "KnownFaults")
-      .def_static("report", &KnownFaults::report, "monitor"_a)
+      .def_static(
+          "report", [](const Monitor& monitor) { return Json(KnownFaults::report(monitor)); },
+          "monitor"_a)
       .def_static(
           "merge",
           [](const Monitor& monitor, const py::dict& reports, const py::object& machines) {
-            return KnownFaults::merge(monitor, ConvertedReports(reports).by_rank, [&] {
-              return json_of(py::list(machines)).get<std::vector<health::Machine>>();
-            });
+            const ConvertedReports<KnownFaults::Report> all(reports);
+            return Json(KnownFaults::merge(monitor, all.by_rank, [&] {
+              return as<std::vector<health::Machine>>(py::list(machines));
+            }));
           },
           "monitor"_a, "reports"_a, "machines"_a)
-      .def_static("judge", &KnownFaults::judge, "monitor"_a, "step"_a, "merged"_a);
+      .def_static(
+          "judge",
+          [](const Monitor& monitor, std::int64_t step, const Json& merged) {
+            return KnownFaults::judge(monitor, step, merged.get<KnownFaults::Merged>());
+          },
+          "monitor"_a, "step"_a, "merged"_a);
   py::class_<RepeatedFailures>(m, "RepeatedFailures")
       .def(py::init<>())
       .def(
@@ -205,25 +233,6 @@ void bind_earlier_runs(py::module_& m) {
           "monitor"_a, "step"_a, "weights"_a, "options"_a, "start"_a);
 }
 
-void bind_replica_findings(py::module_& m) {
-  using health::ReplicaFindings;
-  m.attr("UNCOMPARED") = health::kUncomparedTensors;
-  py::class_<ReplicaFindings>(m, "ReplicaFindings")
-      .def(py::init<>())
-      .def(
-          "accept",
-          [](ReplicaFindings& self, const Monitor& monitor, std::int64_t step,
-             const std::vector<ReplicaFindings::Difference>& differences,
-             const std::map<std::string, bool>& unequal, bool is_partial, bool can_repair,
-             bool is_final, bool has_bypass) {
-            return self.accept(monitor, {step, differences, unequal, is_partial, can_repair,
-                                         is_final, has_bypass});
-          },
-          "monitor"_a, "step"_a, "differences"_a, "unequal"_a, "is_partial"_a, "can_repair"_a,
-          "is_final"_a, "has_bypass"_a = false)
-      .def("damaged_replicas", &ReplicaFindings::damaged_replicas);
-}
-
 /// Converts a byzccl._monitor.verifier.shared_messages.WrongCall, or a _C.WrongCollective.
 WrongCollective wrong_call_of(const py::handle& call) {
   return {.step = call.attr("step").cast<std::int64_t>(),
@@ -238,7 +247,6 @@ WrongCollective wrong_call_of(const py::handle& call) {
 }
 
 void bind_verifier_findings(py::module_& m) {
-  using replicas::CollectiveCoverage;
   m.attr("ROUNDED_SUMS") = replicas::kRoundedSums;
   m.def(
       "wrong_collective",
@@ -253,40 +261,11 @@ void bind_verifier_findings(py::module_& m) {
       },
       "step"_a, "reason"_a);
   m.def(
-      "missed_check",
-      [](std::int64_t step, const std::string& problem) {
-        return Finding(replicas::missed_check(step, problem));
-      },
-      "step"_a, "problem"_a);
-  m.def(
       "ended_checks",
       [](std::int64_t step, const std::string& problem) {
         return Finding(replicas::ended_checks(step, problem));
       },
       "step"_a, "problem"_a);
-  m.def(
-      "evidence_on_devices",
-      [](const VerifierResults& results, std::int64_t checked, bool has_seen_passes) {
-        health::Findings found;
-        for (const auto& each : replicas::evidence_on_devices(results, checked, has_seen_passes))
-          std::visit([&](const auto& evidence) { found.emplace_back(evidence); }, each);
-        return found;
-      },
-      "results"_a, "checked"_a, "has_seen_passes"_a);
-  py::class_<CollectiveCoverage>(m, "CollectiveCoverage")
-      .def(py::init<>())
-      .def(
-          "after_check",
-          [](CollectiveCoverage& self, std::int64_t step, const Verifier& verifier,
-             bool is_default) {
-            const VerifiedCollectives totals = [&] {
-              // Another thread may hold the verifier's lock while it needs the GIL.
-              const py::gil_scoped_release release;
-              return verifier.collectives();
-            }();
-            return self.after_check(step, totals, is_default);
-          },
-          "step"_a, "verifier"_a, "is_default"_a);
 }
 
 void bind_gradient_notices(py::module_& m) {
@@ -324,7 +303,6 @@ void bind_health_inspections(py::module_& m) {
   bind_lost_updates(m);
   bind_stalls(m);
   bind_earlier_runs(m);
-  bind_replica_findings(m);
   bind_verifier_findings(m);
   bind_gradient_notices(m);
 }

@@ -352,14 +352,6 @@ void bind_checks(py::module_& m) {
             x.note_check(moment.get<std::optional<Moment>>(), delay);
           },
           py::arg("moment"), py::arg("delay") = 0)
-      .def("take_inspection", &Checks::take_inspection, py::arg("source"), py::arg("step"),
-           py::arg("findings"), py::arg("is_extra"))
-      .def(
-          "miss_inspections",
-          [](Checks& x, const std::vector<std::string>& sources, const Finding& missed) {
-            x.miss_inspections(sources, std::get<Missed>(missed));
-          },
-          py::arg("sources"), py::arg("missed"))
       .def(
           "conclude",
           [](Checks& x, Step step, const Finding& devices, const std::vector<std::string>& names) {

@@ -13,9 +13,9 @@
 #include "torch_ext/csrc/elastic/membership.hpp"
 #include "torch_ext/csrc/elastic/newcomers.hpp"
 #include "torch_ext/csrc/replicas/master_weights.hpp"
+#include "torch_ext/csrc/replicas/measurements.hpp"
 #include "torch_ext/csrc/replicas/ruined_buffers.hpp"
 #include "torch_ext/csrc/replicas/running_statistics.hpp"
-#include "torch_ext/csrc/replicas/vote.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -122,46 +122,12 @@ void bind_drift(py::module_& m) {
       py::arg("exchanges"), py::arg("step"), py::arg("has_state"), py::arg("match"));
 }
 
-/// Converts a byzccl._monitor.replicas.replica_vote.Report.
-replicas::Replica read_replica(py::handle report) {
-  using Count = std::optional<std::int64_t>;
-  replicas::Replica replica{.position = report.attr("position").cast<std::int64_t>(),
-                            .agreements = report.attr("agreements").cast<Count>(),
-                            .copies = report.attr("copies").cast<replicas::Ranks>(),
-                            .ruined = report.attr("ruined").cast<std::string>()};
-  for (const auto& [key, row] : py::dict(report.attr("rows"))) {
-    replica.rows.push_back(
-        {key.cast<std::string>(), row.attr("name").cast<std::string>(),
-         row.attr("checksum").cast<std::int64_t>(), row.attr("sketch").cast<replicas::Sketch>(),
-         row.attr("state").cast<std::map<std::string, std::int64_t>>(),
-         row.attr("writes").cast<Count>(), row.attr("origin").cast<std::int64_t>(),
-         row.attr("is_master").cast<bool>()});
-  }
-  return replica;
-}
-
-void bind_vote(py::module_& m) {
-  using replicas::ReplicaVote;
+void bind_measurements(py::module_& m) {
   m.def("sketches", &replicas::sketches, py::arg("tensors"), NoGil());
   m.def("is_rounding", &replicas::is_rounding, py::arg("own"), py::arg("usual"));
   m.def("find_master_weights", &replicas::find_master_weights, py::arg("stepped"),
         py::arg("parameters"));
   m.def("find_ruined_statistic", &replicas::find_ruined_statistic, py::arg("buffers"), NoGil());
-  py::class_<ReplicaVote>(m, "ReplicaVote")
-      .def(py::init<>())
-      .def("remember", &ReplicaVote::remember, py::arg("unequal"), py::arg("split"))
-      .def(
-          "judge",
-          [](const ReplicaVote& vote, const py::dict& reports, const std::set<int>& faulty,
-             const replicas::Unequal& unequal) {
-            std::map<int, replicas::Replica> by_rank;
-            for (const auto& [rank, report] : reports)
-              by_rank[rank.cast<int>()] = read_replica(report);
-            replicas::Outcome out{.unequal = unequal};
-            vote.judge(by_rank, faulty, out);
-            return py::make_tuple(out.findings, out.repairs, out.unequal, out.split, out.own_state);
-          },
-          py::arg("reports"), py::arg("faulty"), py::arg("unequal"));
 }
 
 void bind_running_statistics(py::module_& m) {
@@ -236,7 +202,7 @@ void bind_membership(py::module_& m) {
 
 void bind_replicas(py::module_& m) {
   bind_drift(m);
-  bind_vote(m);
+  bind_measurements(m);
   bind_running_statistics(m);
   bind_membership(m);
 }

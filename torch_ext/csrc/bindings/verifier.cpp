@@ -2,6 +2,7 @@
 // The verifier of operators and collectives.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
+#include "torch_ext/csrc/bindings/fetch.hpp"
 #include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/replicas/own_errors.hpp"
 #include "torch_ext/csrc/verify/message_records.hpp"
@@ -34,26 +35,8 @@ void forward_interrupt(const std::exception& error) {
   Py_AddPendingCall(&raise_pending, value.release().ptr());
 }
 
-/// A FetchDetails for Python, where a traceback may keep it beyond the merge.
-struct BoundFetch {
-  py::object call(int rank) const {
-    const auto alive = fetch.lock();
-    BYZCCL_CHECK(alive, "the merge has ended");
-    std::optional<std::string_view> details;
-    {
-      const py::gil_scoped_release release;
-      details = (*alive)(rank);
-    }
-    return details ? py::object(py::bytes(*details)) : py::none();
-  }
-
-  std::weak_ptr<FetchDetails> fetch;
-};
-
-/// Without a step, it calls Verifier::collect_posted().
-VerifierResults collect_results(Verifier& verifier, std::optional<std::int64_t> step,
-                                const std::vector<int>& lost, const py::object& merge,
-                                const py::object& share, const py::object& stops) {
+VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost,
+                                const py::object& merge) {
   const MergeDetails with_gil = [&](std::int64_t checked, const auto& by_rank,
                                     const FetchDetails& fetch) {
     const py::gil_scoped_acquire gil;
@@ -62,19 +45,9 @@ VerifierResults collect_results(Verifier& verifier, std::optional<std::int64_t> 
     const auto alive = std::make_shared<FetchDetails>(fetch);
     return py::cast<std::string>(merge(checked, texts, BoundFetch{alive}));
   };
-  const ShareMessages share_with_gil = [&](std::int64_t checked, const std::string& records) {
-    const py::gil_scoped_acquire gil;
-    share(checked, py::bytes(records));
-  };
-  const StopsForDevice stops_with_gil = [&] {
-    const py::gil_scoped_acquire gil;
-    return !stops.is_none() && stops().cast<bool>();
-  };
   const MergeDetails merges = merge.is_none() ? nullptr : with_gil;
-  const ShareMessages shares = share.is_none() ? nullptr : share_with_gil;
   const py::gil_scoped_release release;
-  return step ? verifier.collect_with_details(*step, lost, merges, shares, stops_with_gil)
-              : verifier.collect_posted(lost, merges, shares, stops_with_gil);
+  return verifier.collect_with_details(step, lost, merges);
 }
 
 py::tuple judged_messages(const std::string& records, const py::function& read) {
@@ -130,12 +103,6 @@ py::list listed_attachments(const VerifierResults& results) {
   return texts;
 }
 
-py::dict own_messages_of(const VerifierResults& results) {
-  py::dict by_step;
-  for (const auto& [step, text] : results.own_messages) by_step[py::int_(step)] = py::bytes(text);
-  return by_step;
-}
-
 void bind_results(py::module_& m) {
   py::class_<BoundFetch>(m, "_Fetch").def("__call__", &BoundFetch::call, py::arg("rank"));
   py::class_<WrongCollective>(m, "WrongCollective")
@@ -156,7 +123,6 @@ void bind_results(py::module_& m) {
       .def_property_readonly("problem", decoding(&VerifierResults::problem))
       .def_readonly("collectives", &VerifierResults::collectives)
       .def_readonly("improbable_sums", &VerifierResults::improbable_sums)
-      .def_property_readonly("own_messages", &own_messages_of)
       .def_property_readonly("attachments", &listed_attachments);
 }
 
@@ -200,8 +166,7 @@ void bind_verifier(py::module_& m) {
       .def("pause", &Verifier::pause, py::arg("paused"), NoGil())
       .def("give_up", &Verifier::give_up, py::arg("reason"), NoGil())
       .def("collect", &collect_results, py::arg("step"), py::arg("lost"),
-           py::arg("merge") = py::none(), py::arg("share") = py::none(),
-           py::arg("stops") = py::none())
+           py::arg("merge") = py::none())
       .def(
           "post_collected", [](Verifier& x) { return static_cast<int>(x.post_collected()); },
           NoGil())

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Carries out the checks of a C++ loop: it runs the verifier and the inspections, passes their
-// findings to the monitor, and repairs replicas. byzccl/_monitor/verifier/checks.py does the same
-// in Python.
+// Gives the checks of a C++ loop their tensors and their place in a step, and repairs replicas.
+// replicas/periodic_checks.hpp and replicas/model_check.hpp decide what happens in which order.
 
 #pragma once
 
@@ -10,7 +9,6 @@
 #include <functional>
 #include <memory>
 #include <optional>
-#include <set>
 #include <string>
 #include <vector>
 
@@ -18,9 +16,9 @@
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/loop/loop_job.hpp"
 #include "torch_ext/csrc/loop/loop_model.hpp"
-#include "torch_ext/csrc/loop/meetings.hpp"
+#include "torch_ext/csrc/replicas/model_check.hpp"
+#include "torch_ext/csrc/replicas/periodic_checks.hpp"
 #include "torch_ext/csrc/replicas/replica_inspection.hpp"
-#include "torch_ext/csrc/replicas/verifier_findings.hpp"
 
 namespace byzccl::torch {
 
@@ -89,46 +87,15 @@ class LoopChecks {
   bool close(std::int64_t step, bool may_meet);
 
  private:
-  /// A difference between the replicas that a program may have made for only one pass.
-  struct Unconfirmed {
-    std::int64_t step = 0;
-    health::Json merged;
-    std::int64_t since = 0;  ///< the step of the first such check in a row
-  };
-
-  std::vector<std::string> names() const;
-  /// The sources that must have passed for a step to be clean.
-  std::vector<std::string> required() const;
+  health::Inspection values_inspection();
+  health::Inspection replicas_inspection();
+  health::Inspections inspections();
+  /// These two hold the functions that the order of a check needs. The first needs a verifier.
+  replicas::PeriodicChecks::Loop loop();
+  replicas::ModelCheck model_check(std::int64_t step);
   void attach_reports(const health::Moment& began);
   /// Unless the results are `posted`, they are those that a step brings.
   void read_results(std::int64_t step, bool posted);
-  void take_results(std::int64_t step, const VerifierResults& results);
-  /// Takes in the results of all checks before `step`, and returns whether none is missing.
-  /// @throws Error if another rank does not call it within `timeout`
-  bool await_results(std::int64_t step, std::chrono::milliseconds timeout);
-  /// Returns the reports on these inspections, or why there are none. It also sets `details`.
-  health::Json report(std::int64_t step, const std::vector<std::string>& inspections,
-                      std::string& details);
-  /// Returns what all ranks learn from their report(), or why they learn nothing.
-  health::Json merge(const health::ReportsByRank& reports,
-                     const std::vector<std::string>& inspections, const FetchDetails& fetch) const;
-  std::string merge_attachments(const std::map<int, std::string>& texts,
-                                const FetchDetails& fetch) const;
-  health::Json meet(std::int64_t step, const std::vector<std::string>& inspections,
-                    std::chrono::milliseconds timeout);
-  void judge(std::int64_t step, const health::Json& merged, bool is_extra);
-  void judge_unseen(std::int64_t step, const health::Json& unseen);
-  bool needs_confirmation(const health::Json& merged) const;
-  void confirm(const health::Json& merged);
-  /// Returns whether the model has passed, or nothing if a rank of a surviving job has not come.
-  std::optional<bool> inspect_now(std::int64_t step, std::chrono::milliseconds timeout,
-                                  bool is_final);
-  /// Throws Error, or only warns in a surviving job.
-  void fail_check(std::int64_t step, const std::string& reason);
-  /// Returns whether all ranks have come to close at about this time.
-  bool meet_at_close(std::int64_t step);
-  /// Returns whether it has searched the models of all ranks.
-  bool search_together(std::int64_t step);
 
   health::Monitor& monitor_;
   const Communicator& communicator_;
@@ -137,25 +104,19 @@ class LoopChecks {
   const std::function<bool()> can_exclude_;
   const std::function<void(const WrongCollective&)> note_wrong_;
   const c10::intrusive_ptr<c10d::Store> repair_store_;
-  const bool is_default_;
-  Meetings meetings_;
+  const std::shared_ptr<TimedStore> meeting_store_;
+  health::Meetings meetings_;
   std::unique_ptr<Verifier> verifier_;
+  replicas::PeriodicChecks periodic_;
   replicas::FiniteValues values_;
   replicas::ReplicaInspection replicas_;
-  replicas::CollectiveCoverage collectives_;
   std::vector<OperatorVerdict> verdicts_;
-  std::int64_t wrong_collectives_ = 0;
   int pauses_ = 0;
   bool is_verified_ = false;  // whether the current step is
-  std::int64_t period_ = -1;  // the one in which the model was last inspected
-  bool wants_inspection_ = false;
   bool expects_optimizer_ = false;
   bool knows_origins_ = false;
   std::int64_t restarts_ = 0;
-  bool has_seen_passes_ = false;  // in the last check, on all ranks
-  std::set<std::string> told_unseen_;
-  std::optional<Unconfirmed> unconfirmed_;
-  bool is_perturbed_ = false;  // whether differences have ever been gone after an update
+  std::optional<bool> is_final_;  // It has a value in a comparison of check_model().
 };
 
 }  // namespace byzccl::torch

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
-// Runs the monitor's sources in the steps of a C++ loop. byzccl/_monitor/monitor.py and
-// byzccl/_monitor/watch/rank_watch.py do the same in Python.
+// Runs the monitor's sources in the steps of a C++ loop. The sources decide in csrc/health/, and
+// this class calls them where LibTorch has no hooks: in backward(), step() and close().
+// Python calls them from torch's hooks, and tests/python/health/test_scenarios.py requires the same
+// events in the same steps from both.
 
 #pragma once
 

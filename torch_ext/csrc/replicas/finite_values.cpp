@@ -338,7 +338,7 @@ health::ValueSearch FiniteValues::search_all(const health::Monitor& monitor,
   return std::move(reading.found);
 }
 
-health::Json FiniteValues::report(const health::Monitor& monitor, const SavedModel& model) {
+FiniteValues::Report FiniteValues::report(const health::Monitor& monitor, const SavedModel& model) {
   return search_all(monitor, model).report();
 }
 
@@ -355,9 +355,9 @@ void FiniteValues::read_freed(const health::Monitor& monitor, const SavedModel& 
 }
 
 health::Findings FiniteValues::judge(const health::Monitor& monitor, std::int64_t step,
-                                     const health::Json& merged, bool repairs,
+                                     const Merged& merged, bool repairs,
                                      const std::function<bool()>& knows_modules) {
-  for (const Extreme& mask : health::DamageJudge::masks_in(merged)) {
+  for (const Extreme& mask : merged.masks) {
     if (const auto explained = doubted_.extract({mask.tensor, mask.shard, mask.value}))
       sizes_[explained.mapped().first] = explained.mapped().second;
   }

@@ -58,18 +58,14 @@ class FiniteValues {
  public:
   static constexpr const char* kName = health::kFiniteValues;
 
-  health::Json report(const health::Monitor& monitor, const SavedModel& model);
-  static health::Json merge(const health::ReportsByRank& reports) {
-    return health::DamageJudge::merge(reports);
-  }
+  using Report = health::ValueSearch::Report;
+  using Merged = health::DamageJudge::Merged;
+
+  /// health::DamageJudge merges the reports.
+  Report report(const health::Monitor& monitor, const SavedModel& model);
   /// As in health::DamageJudge.
-  health::Findings judge(const health::Monitor& monitor, std::int64_t step,
-                         const health::Json& merged, bool repairs,
-                         const std::function<bool()>& knows_modules = {});
-  static health::Findings ruin(const health::Monitor& monitor, std::int64_t step,
-                               const health::Json& merged) {
-    return health::DamageJudge::ruin(monitor, step, merged);
-  }
+  health::Findings judge(const health::Monitor& monitor, std::int64_t step, const Merged& merged,
+                         bool repairs, const std::function<bool()>& knows_modules = {});
 
   /// Returns the damage that this rank can tell without the others.
   std::optional<health::Damage> search(const health::Monitor& monitor, const SavedModel& model);

@@ -18,6 +18,7 @@ namespace byzccl::torch::replicas {
 namespace {
 
 using health::Json;
+using ReplicaReports = health::ByRank<ReplicaInspection::Report>;
 using OwnState = std::map<std::string, std::set<std::string>>;
 
 Keys keys_of(const HeldParameters& parameters) {
@@ -71,12 +72,12 @@ Replica replica_in(std::string_view details) {
 }
 
 /// Returns one Replica for the ranks that vote alike, or nothing unless all details have arrived.
-std::optional<std::map<int, Replica>> distinct_replicas(const health::ReportsByRank& reports,
+std::optional<std::map<int, Replica>> distinct_replicas(const ReplicaReports& reports,
                                                         const std::set<int>& faulty,
-                                                        const FetchDetails& fetch) {
+                                                        const health::FetchDetails& fetch) {
   std::map<std::pair<std::int64_t, bool>, Ranks> alike;
   for (const auto& [rank, report] : reports)
-    alike[{report->at("rows").get<std::int64_t>(), faulty.contains(rank)}].push_back(rank);
+    alike[{report->rows, faulty.contains(rank)}].push_back(rank);
   std::map<int, Replica> distinct;
   for (const auto& [key, ranks] : alike) {  // It asks for all that are missing at once.
     const std::optional<std::string_view> details = fetch(ranks.front());
@@ -88,9 +89,9 @@ std::optional<std::map<int, Replica>> distinct_replicas(const health::ReportsByR
   return distinct;
 }
 
-bool have_equal_bits(const health::ReportsByRank& reports) {
-  const Json& first = reports.begin()->second->at("bits");
-  return std::ranges::all_of(reports, [&](const auto& x) { return x.second->at("bits") == first; });
+bool have_equal_bits(const ReplicaReports& reports) {
+  const std::int64_t first = reports.begin()->second->bits;
+  return std::ranges::all_of(reports, [&](const auto& x) { return x.second->bits == first; });
 }
 
 }  // namespace
@@ -117,7 +118,8 @@ std::map<std::string, at::Tensor> ReplicaInspection::shared_state(const std::str
 ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monitor,
                                                     std::int64_t step,
                                                     const HeldParameters& parameters,
-                                                    const NamedTensors& buffers) {
+                                                    const NamedTensors& buffers,
+                                                    std::string& details) {
   const Keys keys = keys_of(parameters);
   std::vector<Row> rows;
   std::vector<at::Tensor> values;
@@ -166,32 +168,26 @@ ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monit
   reported_[step] = std::move(versions);
   before_load_.erase(step);
   has_masters_ = std::ranges::any_of(rows, &Row::is_master);
-  std::string details = health::json_text({{"rows", std::move(listed)}, {"ruined", ruined}});
-  // The reports of the other replicas stay equal, so that they can be parsed only once.
-  Json hashes = {{"nonce", monitor.ranks().speaks() ? draw_nonce() : ""},
-                 {"bits", verify::hash_of_text(bits.bytes)},
-                 {"rows", verify::hash_of_text(details)},
-                 {"partial", is_partial},
-                 {"bypass", monitor.reporter().has_seen_bypass()}};
-  return {std::move(hashes), std::move(details)};
+  details = health::json_text({{"rows", std::move(listed)}, {"ruined", ruined}});
+  return {monitor.ranks().speaks() ? draw_nonce() : "", verify::hash_of_text(bits.bytes),
+          verify::hash_of_text(details), is_partial, monitor.reporter().has_seen_bypass()};
 }
 
-Json ReplicaInspection::merge(const health::Monitor& monitor, const health::ReportsByRank& reports,
-                              const FetchDetails& fetch) const {
-  std::map<int, health::ReportsByRank> by_part;
-  std::string nonce;
-  bool is_partial = false;
-  bool has_bypass = false;
+ReplicaInspection::Merged ReplicaInspection::merge(const health::Monitor& monitor,
+                                                   const ReplicaReports& reports,
+                                                   const health::FetchDetails& fetch) const {
+  std::map<int, ReplicaReports> by_part;
+  Outcome out;
   for (const auto& [rank, report] : reports) {
     by_part[rank % parts_][rank] = report;
-    if (nonce.empty()) report->at("nonce").get_to(nonce);
-    is_partial |= report->at("partial").get<bool>();
-    has_bypass |= report->at("bypass").get<bool>();
+    if (out.nonce.empty()) out.nonce = report->nonce;
+    out.is_partial |= report->is_partial;
+    out.has_bypass |= report->has_bypass;
   }
-  Outcome out;
+  if (out.nonce.empty()) out.nonce = draw_nonce();
   bool is_complete = true;
   for (const auto& [part, replicas] : by_part) {
-    is_partial |= replicas.size() == 1;
+    out.is_partial |= replicas.size() == 1;
     if (have_equal_bits(replicas)) continue;
     std::set<int> faulty;
     for (const auto& [rank, report] : replicas) {
@@ -201,53 +197,48 @@ Json ReplicaInspection::merge(const health::Monitor& monitor, const health::Repo
     is_complete &= distinct.has_value();
     if (distinct) vote_.judge(*distinct, faulty, out);
   }
-  if (!is_complete) return {};
+  if (!is_complete) return std::nullopt;
   // The warning of rounding says that the step is clean.
-  if (std::ranges::any_of(out.unequal, [](const auto& each) { return each.second; }))
-    std::erase_if(out.findings, [](const auto& each) { return std::get<0>(each) == "rounding"; });
-  return {{"nonce", nonce.empty() ? draw_nonce() : nonce},
-          {"partial", is_partial},
-          {"bypass", has_bypass},
-          {"findings", out.findings},
-          {"repairs", out.repairs},
-          {"unequal", out.unequal},
-          {"split", out.split},
-          {"own_state", out.own_state}};
+  const auto is_slight = [](const auto& x) {
+    return x.kind == health::Difference::Kind::kRounding;
+  };
+  if (health::is_beyond_rounding(out.unequal)) std::erase_if(out.findings, is_slight);
+  return out;
 }
 
 health::Findings ReplicaInspection::judge(const health::Monitor& monitor, std::int64_t step,
-                                          const Json& merged, bool is_final) {
+                                          const Merged& merged, bool can_confirm) {
+  const std::optional<health::Finding> for_now =
+      confirmation().defer(step, merged.value_or(Outcome()), can_confirm, reported_[step].size());
+  if (!for_now) return accept(monitor, step, merged);
+  deferred_ = merged;
+  return {*for_now};
+}
+
+health::Findings ReplicaInspection::confirm(const health::Monitor& monitor, const Merged* later) {
+  const bool is_first = later == nullptr || (*later && !confirmation().prefers(**later));
+  return accept(monitor, confirmation().step(), is_first ? deferred_ : *later);
+}
+
+health::Findings ReplicaInspection::accept(const health::Monitor& monitor, std::int64_t step,
+                                           const Merged& merged, bool is_final) {
   repair_.reset();
-  if (merged.is_null()) {
+  if (!merged) {
     const health::Missed missed{step, "the details of a replica have not arrived", "inspection"};
     return {health::NotCovered{.blocks = true}, missed};
   }
-  Outcome out;
-  merged.at("findings").get_to(out.findings);
-  merged.at("repairs").get_to(out.repairs);
-  merged.at("unequal").get_to(out.unequal);
-  merged.at("split").get_to(out.split);
-  merged.at("own_state").get_to(out.own_state);
+  const Outcome& out = *merged;
   // The values that were loaded since the check need no repair.
   const bool may_repair = monitor.settings().enforces && !before_load_.contains(step);
   for (const auto& [donors, wanted] : out.repairs) {
     if (!may_repair || donors.at(0) % parts_ != monitor.ranks().own % parts_) continue;
-    repair_ = {merged.at("nonce").get<std::string>(),
-               donors,
-               {wanted.begin(), wanted.end()},
-               spread_to(step, out)};
+    repair_ = {out.nonce, donors, {wanted.begin(), wanted.end()}, spread_to(step, out)};
   }
   note_agreement(step, out);
   note_own_state(out);
   vote_.remember(out.unequal, out.split);
   health::Findings found =
-      findings_.accept(monitor, {.step = step,
-                                 .differences = out.findings,
-                                 .unequal = out.unequal,
-                                 .is_partial = merged.at("partial").get<bool>(),
-                                 .can_repair = true,
-                                 .is_final = is_final,
-                                 .has_bypass = merged.at("bypass").get<bool>()});
+      findings_.accept(monitor, {.step = step, .can_repair = true, .is_final = is_final}, out);
   damaged_replicas_ += findings_.damaged_replicas();
   return found;
 }
@@ -282,6 +273,7 @@ void ReplicaInspection::note_own_state(const Outcome& outcome) {
 }
 
 void ReplicaInspection::after_load() {
+  confirmation().after_load();
   origins_.clear();
   before_load_.clear();
   for (const auto& [step, versions] : reported_) before_load_.insert(step);

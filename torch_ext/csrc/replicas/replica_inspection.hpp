@@ -1,5 +1,9 @@
 // SPDX-License-Identifier: MIT
 // The inspection that compares the replicas of a C++ loop, and says what to repair.
+//
+// A rank reports only hashes. If those of replicas differ, the merging rank fetches the details of
+// one rank in each set that has reported the same, and gives it all their votes. So the cost grows
+// with the number of different reports, and not with the job.
 
 #pragma once
 
@@ -11,7 +15,6 @@
 #include <utility>
 
 #include "csrc/health/inspections/replica_findings.hpp"
-#include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/replicas/held_parameter.hpp"
 #include "torch_ext/csrc/replicas/repair.hpp"
 #include "torch_ext/csrc/replicas/vote.hpp"
@@ -20,28 +23,44 @@ namespace byzccl::torch::replicas {
 
 /// It inspects after the backward pass and before the update. A parameter's key is its name, with a
 /// number if an earlier one has the same. Each call must list the parameters in the same order.
+///
+/// LibTorch has no hook for loading an optimizer, so only the first check after a start or a load
+/// shows that one rank has other state.
 class ReplicaInspection {
  public:
   static constexpr const char* kName = health::kReplicas;
 
   struct Report {
-    health::Json hashes;  ///< for merge()
-    std::string details;  ///< what FetchDetails must return for this rank
+    std::string nonce;      ///< Only the lowest rank has one, so the other reports can be equal.
+    std::int64_t bits = 0;  ///< a hash of the checksums
+    std::int64_t rows = 0;  ///< a hash of the details
+    bool is_partial = false;
+    bool has_bypass = false;
   };
+  /// It is empty if the details of a replica have not arrived.
+  using Merged = std::optional<Outcome>;
 
   /// Counts the in-place operations on the parameters from now on.
   /// @param parts  as in CommunicatorOptions; ranks with the same part are replicas
   ReplicaInspection(const HeldParameters& parameters, int parts);
 
   /// It waits for the tensors' devices, and throws what torch throws.
+  /// @param details  gets what FetchDetails must return for this rank
   Report report(const health::Monitor& monitor, std::int64_t step, const HeldParameters& parameters,
-                const NamedTensors& buffers);
-  /// Fetches details only if the hashes of replicas differ.
-  health::Json merge(const health::Monitor& monitor, const health::ReportsByRank& reports,
-                     const FetchDetails& fetch) const;
+                const NamedTensors& buffers, std::string& details);
+  Merged merge(const health::Monitor& monitor, const health::ByRank<Report>& reports,
+               const health::FetchDetails& fetch) const;
+  /// Judges a periodic check. @param can_confirm  as in health::Confirmation::defer()
+  health::Findings judge(const health::Monitor& monitor, std::int64_t step, const Merged& merged,
+                         bool can_confirm);
+  /// Judges a comparison that needs no confirmation.
   /// @param is_final  whether a damaged replica has no further chance of a repair
-  health::Findings judge(const health::Monitor& monitor, std::int64_t step,
-                         const health::Json& merged, bool is_final = false);
+  health::Findings accept(const health::Monitor& monitor, std::int64_t step, const Merged& merged,
+                          bool is_final = false);
+  health::Confirmation& confirmation() { return findings_.confirmation(); }
+  bool awaits_confirmation() const { return findings_.confirmation().is_waiting(); }
+  /// As in health::Inspection. `later` may be null.
+  health::Findings confirm(const health::Monitor& monitor, const Merged* later);
   /// The model may have got other values, so it also drops the repair.
   void after_load();
 
@@ -66,6 +85,7 @@ class ReplicaInspection {
   int parts_;
   ReplicaVote vote_;
   health::ReplicaFindings findings_;
+  Merged deferred_;                           // the outcome that waits for a confirmation
   std::map<std::int64_t, Numbers> reported_;  // the versions in each check whose outcome is due
   // The checks whose outcomes are due, and say nothing about the values loaded since.
   std::set<std::int64_t> before_load_;
@@ -77,5 +97,6 @@ class ReplicaInspection {
   std::optional<RepairPlan> repair_;
   std::int64_t damaged_replicas_ = 0;
 };
+BYZCCL_JSON_FIELDS(ReplicaInspection::Report, nonce, bits, rows, is_partial, has_bypass)
 
 }  // namespace byzccl::torch::replicas

@@ -10,6 +10,8 @@
 namespace byzccl::torch::replicas {
 namespace {
 
+using health::is_beyond_rounding;
+using Kind = health::Difference::Kind;
 using Values = std::map<int, std::int64_t>;
 using ReplicasByRank = std::map<int, Replica>;
 using RowsByRank = std::map<int, const Row*>;
@@ -134,10 +136,6 @@ bool differs_throughout(const Sketch& own, const Sketch& usual) {
   return 2 * unequal > used;
 }
 
-bool is_beyond_rounding(const Unequal& unequal) {
-  return std::ranges::any_of(unequal, [](const auto& each) { return each.second; });
-}
-
 }  // namespace
 
 void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<int>& faulty,
@@ -181,10 +179,10 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
   if (2 * split.size() > keys.size() || !are_most(near) || donors.empty()) split = unequal;
   out.split.insert(split.begin(), split.end());
 
-  const auto find = [&](const char* kind, const std::vector<Ranks>& groups, const Keys& where) {
+  const auto find = [&](Kind kind, const std::vector<Ranks>& groups, const Keys& where) {
     if (where.empty()) return;
     const std::string more = where.size() > 1 ? concat(" and ", where.size() - 1, " more") : "";
-    out.findings.emplace_back(kind, groups, table.at(where.front()).begin()->second->name + more);
+    out.findings.push_back({kind, groups, table.at(where.front()).begin()->second->name + more});
   };
   for (const bool is_far : {true, false}) {
     const Keys tied = those_of(
@@ -193,7 +191,7 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
     std::vector<Ranks> groups =
         first_of(groups_of(checksums_of(table.at(tied.front())), by_rank), kListed);
     for (Ranks& group : groups) group = with_copies(group, by_rank, kListed);
-    find(is_far ? "tie" : "rounding", groups, tied);
+    find(is_far ? Kind::kTie : Kind::kRounding, groups, tied);
   }
   std::vector<std::pair<int, Keys>> repairs;
   const Ranks sound = those_of(donors, [&](int rank) { return by_rank.at(rank).ruined.empty(); });
@@ -215,12 +213,13 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
     Keys taken = to_overwrite(replica, by_rank.at(donors.front()), own, faulty.contains(rank));
     const auto is_left = [&](const auto& key) { return std::ranges::count(taken, key) == 0; };
     const std::vector<Ranks> groups{Ranks{rank}, listed};
-    find("damaged", groups, those_of(taken, is_far));
+    find(Kind::kDamaged, groups, those_of(taken, is_far));
     if (is_ruined(replica) && std::ranges::none_of(taken, is_far))
-      out.findings.emplace_back("damaged", groups, replica.ruined);
-    find("differs", groups, those_of(those_of(keys, is_far), is_left));
+      out.findings.push_back({Kind::kDamaged, groups, replica.ruined});
+    find(Kind::kDiffers, groups, those_of(those_of(keys, is_far), is_left));
     if (!is_beyond_rounding(own))
-      find("rounding", groups, those_of(keys, [&](const auto& key) { return own.contains(key); }));
+      find(Kind::kRounding, groups,
+           those_of(keys, [&](const auto& key) { return own.contains(key); }));
     if (!are_most(donors)) taken = those_of(taken, is_far);
     if (!taken.empty() || is_ruined(replica)) repairs.emplace_back(rank, std::move(taken));
   }

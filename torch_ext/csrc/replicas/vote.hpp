@@ -9,18 +9,17 @@
 #include <optional>
 #include <set>
 #include <string>
-#include <tuple>
-#include <utility>
 #include <vector>
 
+#include "csrc/health/inspections/replica_outcome.hpp"
 #include "torch_ext/csrc/replicas/measurements.hpp"
 
 namespace byzccl::torch::replicas {
 
 using Ranks = std::vector<int>;
 using Keys = std::vector<std::string>;
-/// For each parameter that differs, whether it does so beyond rounding.
-using Unequal = std::map<std::string, bool>;
+using health::Unequal;
+using Outcome = health::ReplicaOutcome;
 
 /// What a rank reports about one parameter.
 struct Row {
@@ -47,18 +46,6 @@ struct Replica {
   /// The higher ranks that have reported the same. They must be faulty if and only if this one is.
   Ranks copies = {};
   std::string ruined = {};  ///< find_ruined_statistic(), if a repair may follow
-};
-
-struct Outcome {
-  /// Each has a kind ("damaged", "differs", "tie" or "rounding"), groups of ranks and a place.
-  std::vector<std::tuple<std::string, std::vector<Ranks>, std::string>> findings = {};
-  /// Each has some ranks with the right values, and the parameters that other ranks get.
-  std::vector<std::pair<Ranks, std::vector<std::pair<int, Keys>>>> repairs = {};
-  Unequal unequal = {};
-  std::set<std::string> split = {};  ///< No majority agrees on these.
-  /// The state that differs although its parameter is equal, and "" for master weights that are
-  /// each rank's own.
-  std::map<std::string, std::set<std::string>> own_state = {};
 };
 
 /// Finds what differs, and what of that may be overwritten. It is the same on all ranks.

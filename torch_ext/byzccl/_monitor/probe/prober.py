@@ -281,9 +281,11 @@ class Prober:
         """Runs the monitor's inspections. Returns whether they have passed on all ranks."""
         monitor, peers = self._monitor, self.site.peers
         monitor.checks.note_check(peers.gather_json(monitor.moment(step))[0])
-        gathered = dict(zip(self.site.names, peers.gather_json(monitor.report(step)), strict=True))
+        inspections = monitor.together()
+        texts = peers.gather_json(inspections.report(step))
+        gathered = dict(zip(self.site.names, texts, strict=True))
         reports = {rank: gathered[each] for rank, each in enumerate(monitor.ranks.job_ranks)}
-        has_passed = monitor.judge(step, monitor.merge(reports))
+        has_passed = inspections.judge(step, inspections.merge(reports))
         monitor.repair(step, has_met=True)
         return peers.agree(int(has_passed)) and has_passed
 

@@ -17,17 +17,14 @@ import torch
 
 from byzccl._base.may_differ import Declaration, matches
 from byzccl._base.operands import as_real
-from byzccl._C import ReplicaFindings, sketches
-from byzccl._monitor.findings import Damaged, Failed, Finding, NotCovered, Notice
+from byzccl._C import Confirmation, ReplicaFindings, sketches
+from byzccl._monitor.findings import Finding, Notice
 from byzccl._monitor.monitor import DETAILS, Inspection, Monitor
 from byzccl._monitor.replicas.checksums import checksums_of, digests, in_memory_order, values_of
 from byzccl._monitor.replicas.replica_vote import Outcome, Report, Row, Vote, groups_of
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.tensors import without_torch_function
-
-_PROOF_STEPS = 16
-"""A confirmed difference needs no new confirmation for so many steps, which may all be checks."""
 
 
 class Held(NamedTuple):
@@ -99,10 +96,13 @@ class ReplicaComparison(Inspection):
     """A subclass says what this rank holds."""
 
     name = "replicas"
+    is_in_model_check = True
+    confirmation: Confirmation
 
     def __init__(self) -> None:
         self._vote = Vote()
         self._findings = ReplicaFindings()
+        self.confirmation = self._findings.confirmation
         self._reported: dict[int, dict[str, tuple[str, int]]] = {}
         """For each check whose outcome is due: the parameters' names and in-place operations."""
         self._agreed_versions: dict[str, int] = {}
@@ -114,25 +114,19 @@ class ReplicaComparison(Inspection):
         self._unmatched: dict[str, str] = {}
         self.step_in_pass: int | None = None
         """A report of this step is made in a forward pass, and an update can confirm it."""
-        self.unconfirmed: tuple[int, Outcome] | None = None
-        """The step and the outcome of a check whose differences no update has confirmed yet."""
-        self._is_perturbed = False
-        """Whether differences have ever been gone after an update."""
-        self._proved_at: int | None = None
-        """The last check that a comparison after an update has decided."""
-        self._is_final = False
-        """Whether a damaged replica has no further chance of a repair."""
+        self._deferred = Outcome()
+        """The outcome that waits for its confirmation."""
+        self._is_final: bool | None = None
+        """In out_of_turn(), whether a damaged replica has no further chance of a repair."""
 
     @contextmanager
     def out_of_turn(self, is_final: bool) -> Iterator[None]:
         """Encloses a comparison between two steps, which leaves the checks under way alone."""
-        kept = self._reported, self.step_in_pass, self.unconfirmed
-        self._reported, self.step_in_pass, self._is_final = {}, None, is_final
+        kept, self._reported, self._is_final = self._reported, {}, is_final
         try:
             yield
         finally:
-            self._reported, self.step_in_pass, self.unconfirmed = kept
-            self._is_final = False
+            self._reported, self._is_final = kept, None
 
     def _held(self, monitor: Monitor) -> dict[str, Held]:
         """Returns the parameters, under keys that are the same on their replicas."""
@@ -159,7 +153,7 @@ class ReplicaComparison(Inspection):
 
     def after_load(self) -> None:
         self._began_with, self._before_load = {}, set(self._reported)
-        self.unconfirmed = self._proved_at = None
+        self.confirmation.after_load()
 
     def metrics(self) -> dict[str, float]:
         return {"damaged_replicas": self._damages}
@@ -244,39 +238,22 @@ class ReplicaComparison(Inspection):
         return {name: value for name, value in vars(out).items() if value}
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
-        out, self.unconfirmed = Outcome(**merged), None
-        if not (out.is_in_pass and self._needs_proof(step, out)):
+        out, count = Outcome(**merged), len(self._reported.get(step, ()))
+        if self._is_final is None and (
+            for_now := self.confirmation.defer(step, out, out.is_in_pass, count)
+        ):
+            self._deferred = out
+            self._reported = {k: each for k, each in self._reported.items() if k >= step}
+            yield for_now
+        else:
             yield from self._accept(monitor, step, out)
-            return
-        self.unconfirmed = step, out
-        self._reported = {k: each for k, each in self._reported.items() if k >= step}
-        yield Failed(step) if any(self._vote.last.unequal.values()) else NotCovered(blocks=True)
-
-    def _needs_proof(self, step: int, out: Outcome) -> bool:
-        if self._is_perturbed:
-            return bool(out.unequal)
-        is_recent = self._proved_at is not None and 0 <= step - self._proved_at < _PROOF_STEPS
-        if is_recent and out.unrepaired() <= self._vote.last.unequal.keys():
-            return False
-        return out.may_be_perturbation(len(self._reported.get(step, ())))
 
     def confirm(self, monitor: Monitor, merged: Any) -> Iterator[Finding]:
-        """Judges the unconfirmed check by a merge() after an update, or with None by itself."""
-        assert self.unconfirmed is not None
-        (step, out), self.unconfirmed = self.unconfirmed, None
-        if merged is not None:
-            later = Outcome(**merged)
-            self._is_perturbed |= not any(later.unequal.values())
-            self._proved_at = step
-            # A program may distribute the result of an update after the optimizer has returned.
-            if out.has("tie") or not later.has("tie"):
-                out = later
-        return self._accept(monitor, step, out)
-
-    def before_close(self, monitor: Monitor) -> Iterator[Finding]:
-        """No update follows, so the differences get their warning, but stop nothing."""
-        if self.unconfirmed is not None and not self._is_perturbed:
-            yield from (x for x in self.confirm(monitor, None) if not isinstance(x, Damaged))
+        """Judges the deferred check by a merge() after an update, or with None by itself."""
+        out = self._deferred
+        if merged is not None and self.confirmation.prefers(later := Outcome(**merged)):
+            out = later
+        return self._accept(monitor, self.confirmation.step, out)
 
     def _accept(self, monitor: Monitor, step: int, out: Outcome) -> Iterator[Finding]:
         reported = self._reported.get(step, {})
@@ -289,9 +266,8 @@ class ReplicaComparison(Inspection):
             agreed = (k for k in reported if not out.unequal.get(k) and k not in out.own_state)
             self._began_with |= dict.fromkeys(agreed, 0)
         findings = self._findings.accept(
-            monitor.core, step, out.findings, out.unequal, out.is_partial, self.can_repair(),
-            self._is_final, out.has_bypass,
-        )  # fmt: skip
+            monitor.core, step, out, self.can_repair(), bool(self._is_final)
+        )
         self._damages += self._findings.damaged_replicas()
         self._learn(monitor, step, out)
         self._vote.remember(out)

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from byzccl import _C
 
@@ -51,7 +51,7 @@ class Outcome:
     groups: int = 0
     """The number of different sets of ranks that were compared."""
     ranks: int = 0
-    findings: list[tuple[str, list[list[int]], str]] = field(default_factory=list)
+    findings: list[Sequence[Any]] = field(default_factory=list)
     """Each has a kind ("damaged", "differs", "tie" or "rounding"), groups of ranks and a place."""
     repairs: list[tuple[list[int], list[tuple[int, list[str]]]]] = field(default_factory=list)
     """Each has some ranks with the right values, and the parameters that other ranks get."""
@@ -69,23 +69,6 @@ class Outcome:
     """Whether the parameters were read in a forward pass, and can be read after an update."""
     has_bypass: bool = False
     """Whether some rank has made an update without a reduction."""
-
-    def has(self, *kinds: str) -> bool:
-        return any(kind in kinds for kind, _, _ in self.findings)
-
-    def unrepaired(self) -> set[str]:
-        """Returns the parameters that differ, and that no repair overwrites."""
-        repaired = (keys for _, wanted in self.repairs for _, keys in wanted)
-        return set(self.unequal).difference(*repaired)
-
-    def may_be_perturbation(self, parameters: int) -> bool:
-        """Returns whether the differences in so many `parameters` may last for only one pass.
-
-        Programs perturb several ranks or many parameters, whereas a fault strikes in one place.
-        """
-        most = max((len(keys) for _, wanted in self.repairs for _, keys in wanted), default=0)
-        is_broad = self.has("damaged") and most > 1 and 2 * most >= parameters
-        return is_broad or self.has("tie", "differs")
 
 
 def groups_of(values: Mapping[int, Hashable]) -> list[list[int]]:

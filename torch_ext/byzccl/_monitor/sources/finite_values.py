@@ -111,6 +111,7 @@ class _Weight(NamedTuple):
 
 class FiniteValues(Inspection):
     name = "finite values"
+    is_in_model_check = True
 
     def __init__(self) -> None:
         self._core = _C.FiniteValues()

@@ -24,6 +24,7 @@ class KeptSums(Inspection):
     """The model may span only some ranks, so all take the finding from their next check."""
 
     name = "kept sums"
+    is_in_model_check = True
 
     def __init__(self) -> None:
         self._step = 0

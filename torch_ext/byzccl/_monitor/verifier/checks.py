@@ -1,18 +1,19 @@
 # SPDX-License-Identifier: MIT
-"""The source that verifies operators and collectives. Its checks also carry the inspections."""
+"""The source that verifies operators and collectives. Its checks also carry the inspections.
+
+torch_ext/csrc/replicas/periodic_checks.hpp has the order of a check. Its binding calls this class.
+"""
 
 from __future__ import annotations
 
-import json
 import os
 import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from enum import IntEnum
 from typing import Any
 
 from torch.optim import Optimizer
@@ -20,42 +21,21 @@ from torch.optim import Optimizer
 from byzccl import _C
 from byzccl._base.interrupts import is_interrupt, tolerating_errors
 from byzccl._base.user_input import error_line
-from byzccl._base.verdict import Diagnosis
-from byzccl._monitor.advice import Moment
-from byzccl._monitor.findings import (
-    CheckArrived,
-    CheckEnded,
-    Diagnosed,
-    Finding,
-    Inspected,
-    Missed,
-    NotCovered,
-    Notice,
-    WrongCollective,
-)
+from byzccl._monitor.findings import Finding
 from byzccl._monitor.monitor import Monitor, Source, Step
 from byzccl._monitor.optimizers import Listener, listen
-from byzccl._monitor.replicas.replica_comparison import ReplicaComparison
-from byzccl._monitor.verifier.attachments import merge_attachments, texts_of
 from byzccl._monitor.verifier.launches import check_trust, follow_launches
 from byzccl._monitor.verifier.shared_messages import SharedMessages
-from byzccl._monitor.verifier.unseen import Unseen, ranks_in
+from byzccl._monitor.verifier.unseen import Unseen
 from byzccl._monitor.verifier.verified import Verified
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.tensors import is_capturing
-from byzccl.errors import Error
 
 _FILE_CLOCK_LAG = 0.02
 """Linux takes the times of files from a coarse clock, which is behind by less than this."""
-
-
-class Outstanding(IntEnum):
-    """As in byzccl_verifier.hpp."""
-
-    NOTHING = 0
-    MISSED = 1
-    RESULTS = 2
+_MISSED = 1
+"""Outstanding::kMissed of byzccl_verifier.hpp."""
 
 
 class Checks(Source):
@@ -78,16 +58,14 @@ class Checks(Source):
             most_waiting_ranks=_C.MOST_WAITING_RANKS,
             is_default=self._is_default,
         )
-        self._period = -1
-        """The period in which the model was last inspected."""
-        self._wants_inspection = False
+        self._order = _C.PeriodicChecks()
         self.absent: Sequence[int] = ()
         """The ranks that take no part in the checks."""
         self.messages: SharedMessages | None = None
         """It takes the messages and collectives that involve ranks outside of the monitor's."""
         self._attached: dict[str, Any] = {}
         """What the merge gets from this rank about the step that has begun last."""
-        self._unseen = Unseen(self._is_default)
+        self._unseen = Unseen()
         self._begun = 0
         self._is_check = False
         """Whether that step is verified from its beginning."""
@@ -97,7 +75,6 @@ class Checks(Source):
         self._lacks_optimizer = False
         """Whether no optimizer has stepped since the last verified step began."""
         self._unfollow: Callable[[], None] | None = None
-        self._collectives, self._wrong_collectives = _C.CollectiveCoverage(), 0
         self._listener: _BeforeUpdate | None = _BeforeUpdate(self)
 
     def _may_idle(self) -> bool:
@@ -107,9 +84,11 @@ class Checks(Source):
     def _lost_ranks(self) -> Sequence[int]:
         return self.absent
 
-    def _stops_for_device(self) -> bool:
-        """Returns whether a faulty device would count as damage that stops the job."""
-        return False
+    def _can_exclude(self) -> bool:
+        return True
+
+    def _why_no_step(self, step: int) -> str | None:
+        return None
 
     @contextmanager
     def containing_errors(self) -> Iterator[None]:
@@ -145,7 +124,7 @@ class Checks(Source):
             whole, root = _joined(self._passes, check), self._monitor.root()
             is_frozen = not whole.in_backward and self._monitor.optimizers.are_frozen()
             unseen = self._unseen.describe(whole, root, is_frozen or self._may_idle())
-            self._attached |= {"unseen": unseen, "frozen": is_frozen}
+            self._attached |= {"unseen": unseen, "is_frozen": is_frozen}
             if root is None and not self._monitor.optimizers.all():
                 self._attached["infers"] = not (whole.in_backward or whole.unseen)
         self._send()
@@ -153,7 +132,7 @@ class Checks(Source):
     def _send(self) -> None:
         if self._attached:
             with self.containing_errors():
-                self.core.attach(*texts_of(self._attached))
+                self._order.attach(self, **self._attached)
 
     def is_checking(self) -> bool:
         return self._is_check and self._unfollow is not None
@@ -172,8 +151,8 @@ class Checks(Source):
 
     def restart(self) -> None:
         """Makes the next step due, whose number may be any. Call it on every rank."""
-        self.core.restart()
-        self._period, self._is_check, self._attached = -1, False, {}
+        self._order.restart(self)
+        self._is_check, self._attached = False, {}
         for each in self._monitor.inspections(all=True):
             each.restart()
 
@@ -204,25 +183,17 @@ class Checks(Source):
             self._follow_launches()
 
     def follow_suspect(self) -> bool:
-        """Verifies the next steps. The first also inspects the model, which may be the cause.
-
-        Returns False if the checks have ended.
-        """
-        self.core.follow_suspect()
-        self._wants_inspection = True
+        """Verifies the next steps. Returns False if the checks have ended."""
+        self._order.follow_suspect(self)
         return not self.has_ended
 
-    def inspect(self, step: int) -> dict[str, Any]:
+    def inspect(self, step: int) -> _C.ModelReports | None:
         """Returns reports to attach(), if they are due. Call it while nothing is verified."""
-        is_extra = step // self._every == self._period
-        if self.has_ended or (is_extra and not (self._wants_inspection and self.core.is_due(step))):
-            return {}
-        reports = self._monitor.report(step)
-        self._period, self._wants_inspection = step // self._every, False
-        return {"reports": reports, "extra": is_extra}
+        return None if self.has_ended else self._order.inspect(self, step)
 
-    def attach(self, reports: dict[str, Any]) -> None:
-        self._attached |= reports
+    def attach(self, reports: _C.ModelReports | None) -> None:
+        if reports is not None:
+            self._attached["reports"] = reports
 
     def verified(self) -> Verified:
         own = self._unseen.added_to(Verified(**self.core.operators()))
@@ -234,31 +205,26 @@ class Checks(Source):
         return "; ".join([str(self.verified()), *filter(None, clauses)])
 
     def metrics(self) -> dict[str, float]:
-        return {"wrong_collectives": self._wrong_collectives}
+        return {"wrong_collectives": self._order.wrong_collectives}
 
-    def _collect(self, monitor: Monitor, step: int | None) -> _C.VerifierResults:
+    def _collect(self, step: int | None) -> _C.VerifierResults:
         """Without a step, it reads what all ranks have posted in post_before()."""
-        messages, lone_ends = self.messages, dict[int, bytes]()
+        return self._order.collect(self, step, self._lost_ranks())
 
-        def merge(
-            checked: int, texts: Mapping[int, str], fetch: Callable[[int], bytes | None]
-        ) -> str:
-            merged = merge_attachments(monitor, texts, fetch)
-            if self._is_default and isinstance(merged.get("reports"), str):
-                raise Error(merged["reports"])
-            is_periodic = "reports" in merged and not merged["extra"]  # All groups have those.
-            if messages is not None and is_periodic and checked in lone_ends:
-                merged["messages"] = messages.share(checked, lone_ends[checked])
-            return json.dumps(merged)
+    def _take(self, step: int, found: _C.VerifierResults) -> None:
+        if found.has_ended:
+            self._end()
+        self._order.take(self, step, found)
 
-        share = None if messages is None else lone_ends.__setitem__
-        return self.core.collect(step, self._lost_ranks(), merge, share, self._stops_for_device)
+    def _end(self) -> None:
+        self.has_ended, self._lacks_optimizer = True, False
 
-    def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
+    def after_step(self, monitor: Monitor, step: Step) -> Iterable[Finding]:
         """Takes in the results of all ranks."""
-        yield from self._take(monitor, step, self._collect(monitor, step.number))
+        self._take(step.number, self._collect(step.number))
+        return ()
 
-    def post_before(self, step: int) -> Outstanding:
+    def post_before(self, step: int) -> int:
         """Ends the checks before `step`, and posts their results. That of `step` goes on."""
         if self._begun < step:
             self.end_step()
@@ -267,78 +233,17 @@ class Checks(Source):
             self._is_check, self._attached = False, {}
         return self._with_messages(self.core.post_collected())
 
-    def take_posted(self, monitor: Monitor, step: int) -> Iterator[Finding]:
+    def take_posted(self, step: int) -> None:
         """Call it on every rank, once all have returned from post_before()."""
-        yield from self._take(monitor, Step(step - 1), self._collect(monitor, None))
+        with self.containing_errors():
+            self._take(step - 1, self._collect(None))
 
-    def outstanding(self) -> Outstanding:
+    def outstanding(self) -> int:
         return self._with_messages(self.core.outstanding())
 
-    def _with_messages(self, own: int) -> Outstanding:
+    def _with_messages(self, own: int) -> int:
         """No rank waits for another group, so only later steps can compare their messages."""
-        is_open = self.messages is not None and not self.messages.are_judged()
-        return max(Outstanding(own), Outstanding.MISSED if is_open else Outstanding.NOTHING)
-
-    def _take(self, monitor: Monitor, step: Step, found: _C.VerifierResults) -> Iterator[Finding]:
-        if found.has_ended:
-            yield self._end(self._missed(step.number, found.problem))
-            _C.tell_own_errors(monitor.core, self.core)
-        else:
-            yield from self._findings(monitor, step, found)
-
-    def _end(self, missed: Missed) -> Notice:
-        self.has_ended, self._lacks_optimizer = True, False
-        return _C.ended_checks(missed.step, missed.reason)
-
-    def _findings(
-        self, monitor: Monitor, step: Step, found: _C.VerifierResults
-    ) -> Iterator[Finding]:
-        checked = step.number if found.step is None else found.step
-        topics = [(attached, json.loads(text)) for attached, text in found.attachments]
-        if found.step is not None:
-            yield CheckArrived(checked, has_error=not found.passed)
-            if not any(isinstance(each, ReplicaComparison) for each in monitor.inspections()):
-                yield NotCovered(_C.UNCOMPARED)
-        for attached, merged in topics:  # The advice of a verdict says what is not covered.
-            if "unseen" in merged:
-                yield from self._unseen.judge(attached, merged["unseen"], monitor.ranks)
-            if frozen := merged.get("frozen"):
-                who = monitor.ranks.name(ranks_in(frozen))
-                yield NotCovered(f"any training on {who}, where all is frozen", key="frozen")
-            if inferring := merged.get("infers"):
-                who = monitor.ranks.name(ranks_in(inferring))
-                yield NotCovered(f"any training on {who}, where none was seen", key="infers")
-        yield from map(self.count, found.collectives)
-        yield from (_C.improbable_sum(each.step, each.reason) for each in found.improbable_sums)
-        diagnoses = {
-            rank: Diagnosis(outcome, reason, operator=name)
-            for rank, outcome, reason, name in found.verdicts
-        }
-        if diagnoses:
-            yield Diagnosed(checked, diagnoses)
-        for attached, merged in topics:
-            if "messages" in merged and self.messages is not None:
-                own = found.own_messages.get(attached, b"")
-                self.messages.add(attached, merged["messages"], own, monitor.ranks)
-            moment = Moment(*merged["moment"]) if "moment" in merged else None
-            reports, is_extra = merged.get("reports"), merged.get("extra", False)
-            yield Inspected(attached, moment, reports, is_extra, step.number - attached)
-        if found.step is not None:
-            yield Notice("check-summary", checked, {"summary": self.summary()})
-            yield from self._collectives.after_check(checked, self.core, self._is_default)
-        for devices in _C.evidence_on_devices(found, checked, self._unseen.has_seen_passes):
-            yield CheckEnded(checked, devices)
-        if found.problem:
-            yield self._missed(step.number, found.problem)
-            _C.tell_own_errors(monitor.core, self.core)
-
-    def _missed(self, step: int, problem: str) -> Missed:
-        return _C.missed_check(step, problem)
-
-    def count(self, wrong: _C.WrongCollective) -> WrongCollective:
-        """Counts a wrong collective, and returns its finding."""
-        self._wrong_collectives += 1
-        return _C.wrong_collective(wrong)
+        return own if self.messages is None or self.messages.are_judged() else max(own, _MISSED)
 
     def finish(self, monitor: Monitor) -> tuple[()]:
         self._listener = None

@@ -20,7 +20,7 @@ from byzccl._monitor.findings import Finding, Missed, Notice, StepBegins
 from byzccl._monitor.job import Job, Suspects
 from byzccl._monitor.monitor import Monitor, Step
 from byzccl._monitor.optimizers import parameters_of
-from byzccl._monitor.verifier.checks import Checks, Outstanding
+from byzccl._monitor.verifier.checks import Checks
 from byzccl._torch.autograd import current_task, is_in_backward
 from byzccl._torch.c10d import resolve_group
 from byzccl._torch.compiler import check_callbacks
@@ -75,17 +75,15 @@ class WatchedChecks(Checks):
     def _lost_ranks(self) -> Sequence[int]:
         return self._job.voters.lost_ranks()
 
-    def _stops_for_device(self) -> bool:
+    def _can_exclude(self) -> bool:
         job, monitor = self._job, self._monitor
-        # An observer has that policy only if the program has asked for it.
-        stops = monitor.settings.enforces and monitor.settings.on_fault == "raise_if_damaged"
-        if not stops or (owner := job.owner()) is None:
-            return False
+        if (owner := job.owner()) is None:
+            return True
         is_sharded = monitor.model is not None and monitor.model.has_shards
         is_sharded |= any(is_zero_redundancy(x) or has_shards(x) for x in monitor.optimizers.all())
         n, excluded = len(job.voters.machines), job.exclusions.rows
         has_room = _C.can_exclude(owner.rule, n, excluded, n, job.voters.subgroups)
-        return is_sharded or not (has_room and monitor.settings.trusts_ranks)
+        return has_room and monitor.settings.trusts_ranks and not is_sharded
 
     def verifies_next_step(self) -> bool:
         if not self._job.is_watched or self._job.is_replayed:
@@ -159,10 +157,9 @@ class WatchedChecks(Checks):
                 values = {"optimizer": type(optimizer).__name__, "by": "an all-reduce of torch"}
                 self._replaced = Notice("gradients-replaced", self._step, values)
 
-    def _missed(self, step: int, problem: str) -> Missed:
-        if self._step is None or self._step < step - _LATE_STEPS:
-            return Missed(step, "no forward pass of the model has recorded a graph", "no step")
-        return super()._missed(step, problem)
+    def _why_no_step(self, step: int) -> str | None:
+        is_long = self._step is None or self._step < step - _LATE_STEPS
+        return "no forward pass of the model has recorded a graph" if is_long else None
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
         job, replaced, self._replaced = self._job, self._replaced, None
@@ -186,17 +183,19 @@ class WatchedChecks(Checks):
             if len(self._inner_passes) >= max(_UNBEGUN_PASSES, self._every):
                 self._inner_passes.clear()
                 reason = "the model has been called for training only inside of backward passes"
-                missed = Missed(step.number, reason, "no step")
                 if self._is_default:
                     self.core.give_up(reason)
-                yield self._end(missed) if self._is_default else missed
+                    self._end()
+                    yield _C.ended_checks(step.number, reason)
+                else:
+                    yield Missed(step.number, reason, "no step")
             return
         before, self._suspects = self._suspects, job.suspects()
         yield from super().after_step(monitor, step)
         if self._suspects - before:
             self.follow_suspect()
 
-    def post_before(self, step: int) -> Outstanding:
+    def post_before(self, step: int) -> int:
         self._follow_record()
         return super().post_before(step)
 

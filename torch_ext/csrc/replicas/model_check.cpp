@@ -1,0 +1,149 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/replicas/model_check.hpp"
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <ranges>
+
+#include "csrc/health/monitor.hpp"
+#include "torch_ext/csrc/replicas/own_errors.hpp"
+
+namespace byzccl::torch::replicas {
+namespace {
+
+using health::NoResult;
+using Answer = std::variant<NoResult, bool>;
+
+/// A rank that does not close within this time of the first may have gone.
+constexpr std::chrono::seconds kClosingTime{2};
+/// The time in which the ranks that have all begun to close read their tensors.
+constexpr std::chrono::seconds kSearchTime{60};
+
+bool is_answer(const Answer& answer, bool wanted) {
+  const bool* const given = std::get_if<bool>(&answer);
+  return given != nullptr && *given == wanted;
+}
+
+/// Takes in all checks before the step, and returns whether none is missing.
+Answer await_results(const ModelCheck& call, const std::string& purpose, Clock::duration timeout) {
+  if (!call.results) return true;
+  if (!call.results->knows_ranks) return false;
+  const auto text_of = [](Outstanding value) { return std::to_string(static_cast<int>(value)); };
+  const auto greatest = [](const health::TextsByRank& posts) {
+    return std::string(std::ranges::max(posts | std::views::values));
+  };
+  const std::string topic = call.meetings.topic(call.occasion, "results/" + purpose);
+  for (int turn = 0;; ++turn) {  // The verifier limits the turns.
+    const auto gathered = call.meetings.gather(call.member, concat(topic, "/", turn),
+                                               text_of(call.results->post()), greatest, timeout);
+    if (const auto* const none = std::get_if<NoResult>(&gathered)) return *none;
+    const auto& all = std::get<std::string>(gathered);
+    if (all != text_of(Outstanding::kResults)) return all == text_of(Outstanding::kNothing);
+    call.unverified(call.results->take_posted);
+  }
+}
+
+void take_ruin(const ModelCheck& call, const health::Inspections& inspections,
+               const health::TextsByName& merged) {
+  for (const health::Inspection& each : inspections.all) {
+    if (each.ruin) call.monitor.take_all(each.name, each.ruin(call.step, merged.at(each.name)));
+  }
+}
+
+/// Returns whether the model has passed.
+Answer inspect_now(const ModelCheck& call, Clock::duration timeout, bool is_final) {
+  const bool has_others = call.monitor.ranks().size() > 1;  // They may not be known yet.
+  const health::Inspections inspections = call.inspections().only([&](const auto& each) {
+    return each.is_in_model_check && (has_others || each.confirmation == nullptr);
+  });
+  Answer has_passed;
+  call.out_of_turn(is_final, [&] {
+    const health::Inspected merged = call.meetings.inspect(
+        call.member, call.meetings.topic(call.occasion, "check"), inspections, call.step, timeout);
+    if (const auto* const none = std::get_if<NoResult>(&merged)) {
+      has_passed = *none;
+      return;
+    }
+    if (is_final) take_ruin(call, inspections, std::get<health::TextsByName>(merged));
+    has_passed = inspections.judge(call.step, merged, /*is_extra=*/true);
+  });
+  return has_passed;
+}
+
+bool is_model_ruined(const ModelCheck& call) {
+  return call.monitor.record().damage().count(health::kFiniteValues) > 0;
+}
+
+/// It lets all ranks stop alike.
+bool meet_at_close(const ModelCheck& call) {
+  const health::Settings& settings = call.monitor.settings();
+  const bool should_agree =
+      settings.verify_every > 0 || settings.on_fault != health::OnFault::kWarn;
+  if (!should_agree || is_model_ruined(call) || !call.may_meet()) return false;
+  const auto ignore = [](const health::TextsByRank&) { return std::string(); };
+  const std::string topic = call.meetings.topic(call.occasion, "close");
+  return std::holds_alternative<std::string>(
+      call.meetings.gather(call.member, topic, "here", ignore, kClosingTime));
+}
+
+/// Returns whether it has searched this rank's model.
+bool search_together(const ModelCheck& call) {
+  const health::Inspections values =
+      call.inspections().only([](const auto& each) { return each.name == health::kFiniteValues; });
+  const std::string topic = call.meetings.topic(call.occasion, "last search");
+  const health::Inspected merged =
+      call.meetings.inspect(call.member, topic, values, call.step, kSearchTime);
+  const auto* const texts = std::get_if<health::TextsByName>(&merged);
+  if (texts != nullptr) take_ruin(call, values, *texts);
+  return texts != nullptr && call.has_model();
+}
+
+}  // namespace
+
+Answer ModelCheck::check(Clock::duration timeout, bool has_steps) const {
+  Answer is_judged = false;
+  const auto tell_unread_errors = [&] {
+    if (results && !is_answer(is_judged, true)) tell_own_errors(monitor, results->verifier);
+  };
+  try {
+    if (has_steps) is_judged = await_results(*this, "check", timeout);
+  } catch (const std::exception&) {
+    tell_unread_errors();
+    throw;
+  }
+  tell_unread_errors();
+  if (std::holds_alternative<NoResult>(is_judged)) return is_judged;
+  Answer has_passed;
+  unverified([&] {
+    const bool may_repair = repairs();
+    if (may_repair) repair();
+    has_passed = inspect_now(*this, timeout, /*is_final=*/!may_repair);
+    if (!may_repair || !is_answer(has_passed, false)) return;
+    repair();
+    has_passed = inspect_now(*this, timeout, /*is_final=*/true);
+  });
+  if (std::holds_alternative<NoResult>(has_passed)) return has_passed;
+  const bool is_sound = is_answer(has_passed, true) && !awaits_update() &&
+                        monitor.record().causes(health::OnFault::kThrowIfDamaged).empty();
+  if (is_answer(is_judged, true)) monitor.checks().note_judged(step, is_sound && sees_all());
+  return is_sound;
+}
+
+bool ModelCheck::close(bool has_loaded) const {
+  bool has_met = meet_at_close(*this);
+  const bool is_over = monitor.has_stopped();  // The run has had its verdict.
+  bool is_judged = !is_over && (!results || results->outstanding() == Outstanding::kNothing);
+  if (!is_over && (has_met || monitor.ranks().size() == 1)) {
+    const Answer awaited = await_results(*this, "close", kSearchTime);
+    is_judged = is_answer(awaited, true);
+    has_met &= std::holds_alternative<bool>(awaited);
+  }
+  unverified([&] {
+    if ((has_met && search_together(*this)) || is_model_ruined(*this)) return;
+    if (const std::optional<health::Damage> damage = search()) damage->report_last(monitor, step);
+  });
+  if (is_judged && !has_loaded) monitor.checks().note_judged(step, /*has_passed=*/false);
+  return has_met;
+}
+
+}  // namespace byzccl::torch::replicas
