@@ -283,8 +283,8 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         parser.error("--steps and --batch must be positive")
     if args.text and not args.text.is_file():
         parser.error(f"{args.text} is not a file")
-    if args.verify_every is None:
-        args.verify_every = 100 if args.probe_every is None else 0
+    if args.verify_every is None and args.probe_every is not None:
+        args.verify_every = 0
     return args
 
 
