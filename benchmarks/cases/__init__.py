@@ -32,12 +32,8 @@ _CLUSTERS = ["4x1", "8x1", "4x2", "2x4"]
 _MODELS = ["ResNet-50", "GPT-2", "Llama"]
 _ACCURACIES = {
     "against": "with each setting of against=",
-    "rivals": "with the attackers' rule and its rivals",
     "resist": "with Krum, Brute and Bulyan in the ring",
     "sketched": "with the history filter on sketches",
-    "heterogeneity": "on non-IID data",
-    "bucketing": "under mimic, beside the bucketing paper's",
-    "momentum": "with momentum and nnm",
 }
 _SHOWN_KERNELS = (  # In a filter, "n:256" would add that size to every step.
     "^(distances|weighted_sum|columns)/.*/d:10000000/|^aggregate/krum/float32/n:16/d:10000000/"
@@ -170,13 +166,13 @@ CASES = {
     ),
     "gpt_faults": Case(
         "gpt_faults", "a small GPT's loss under each fault, with and without byzccl",
-        {"ranks": 4, "steps": 600, "batch": 16, "seed": 0, "verify_every": 100,
-         "rule": ["none", "default"], "faults": ("all",)},
+        {"ranks": 4, "steps": 600, "batch": 16, "seed": 0, "rule": ["none", "default"],
+         "faults": ("all",)},
         {"steps": 8},
     ),
     "gpt_attacks": Case(
         "gpt_attacks", "that GPT's loss beside an attacker, with and without the history filter",
-        {"attack": ["none", "steady", "erase", "burst", "adaptive"], "steps": 600, "seed": 0},
+        {"attack": ["none", "steady", "burst", "adaptive"], "steps": 600, "seed": 0},
         {"steps": 3},
     ),
     "overview": Case(
@@ -189,16 +185,11 @@ CASES = {
         {"layout": ["ddp", "fsdp2", "hsdp"], "seed": 0, "places": ("all",)},
         {"layout": "fsdp2", "places": ("parameter",)},
     ),
-    "false_alarms": Case(
-        "gpt_faults", "the healthy ranks that are named or altered while a small GPT trains",
-        {"ranks": 8, "steps": 5000, "batch": 8, "verify_every": 100},
-        {"steps": 20},
-    ),
     "healthy": Case(
         "healthy", "the altered steps of healthy models whose ranks differ in some part",
-        {"ranks": [4, 8], "wrapper": ["ddp", "fsdp2"], "steps": 200, "verify_every": 20,
+        {"ranks": 4, "wrapper": ["ddp", "fsdp2"], "steps": 200, "verify_every": 20,
          "traits": ("all",)},
-        {"ranks": 4, "steps": 4},
+        {"steps": 4},
     ),
     "outliers": Case(
         "outliers", "the trainings that rare classes, faults and corrupt batches harm",
@@ -211,12 +202,6 @@ CASES = {
         )
         for name, about in _ACCURACIES.items()
     },
-    "clean_exclusions": Case(
-        "clean_exclusions", "the healthy gradients that each rule excludes",
-        {"partition": ["iid", "dirichlet(alpha=1)", "dirichlet(alpha=0.1)"], "steps": 500,
-         "seed": 1},
-        {"steps": 5},
-    ),
 }
 
 DEFAULT = [
@@ -271,6 +256,5 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "seed": {"help": "the seed of a training"},
     "seeds": {"help": "the trainings of each scenario and optimizer"},
     "short": {"help": "1 takes a few steps on synthetic data"},
-    "partition": {"help": "how the data is split among the ranks", "type": str},
 }
 """The arguments of add_argument() for each option. Without a type or choices, it is an integer."""

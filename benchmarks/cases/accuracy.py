@@ -16,7 +16,7 @@ from byzccl._rules.history import HistoryFilter
 from byzccl._rules.rule import RuleLike
 from byzccl.lab.environment import cores
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.recipes import against, bucketing
+from byzccl.lab.recipes import against
 from byzccl.lab.recipes.catalog import RECIPES
 from byzccl.lab.results import Result, grouped, mean_of
 from byzccl.lab.store import STORE, Store
@@ -48,17 +48,11 @@ def _measure(
         mean, row = mean_of(runs), {name: runs[0].settings[name] for name in _VARIED}
         variant = "{rule}, momentum {momentum:g}, {partition}, {attack}".format(**row)
         variant += ", history" if row["history"] else ""
-        if recipe == "bucketing":
-            row["published"] = bucketing.published(row["rule"], row["partition"])
         yield {"variant": variant, **row, "percent": 100 * mean.value, "sd": 100 * mean.deviation}
 
 
 def accuracy_against(short: int) -> Iterator[Row]:
     return _measure("against", short, lambda e: e in against.SETTING_RUNS)
-
-
-def accuracy_rivals(short: int) -> Iterator[Row]:
-    return _measure("against", short, lambda e: e in against.RIVAL_RUNS)
 
 
 def accuracy_resist(short: int) -> Iterator[Row]:
@@ -87,15 +81,3 @@ def accuracy_sketched(short: int) -> Iterator[Row]:
         yield from _measure(
             "resist", short, lambda e: e.history and e.rule != "bulyan", system="sketched"
         )
-
-
-def accuracy_heterogeneity(short: int) -> Iterator[Row]:
-    return _measure("heterogeneity", short, lambda e: e.partition in (against.SKEWED, "extreme"))
-
-
-def accuracy_bucketing(short: int) -> Iterator[Row]:
-    return _measure("bucketing", short)
-
-
-def accuracy_momentum(short: int) -> Iterator[Row]:
-    return _measure("momentum", short, lambda e: e.momentum <= 0.9)

@@ -3,7 +3,7 @@
 
 The ranks train the example's model on the CPU. A fault begins halfway through a training, so
 the runs of one seed and rule share their first half, which is computed once. A resumed run begins
-with a check. The example has one there too if `verify_every` divides half of the steps.
+with a check. The example has one there too if its period divides half of the steps.
 """
 
 from __future__ import annotations
@@ -96,25 +96,3 @@ def gpt_faults(rule: str, faults: tuple[str, ...], **options: int) -> Iterator[R
             else:
                 robust.communicators[0].close()  # The model has one mesh.
         yield row
-
-
-@on_ranks
-def false_alarms(**options: int) -> Iterator[Row]:
-    """Counts the named ranks, the verdicts and the altered steps of a run without any fault."""
-    args = arguments("default", **options)
-    rows, _ = train_gpt.read_text(None)
-    model, optimizer, robust = train_gpt.build(args, CPU)
-    assert robust is not None
-    ranks: set[int] = set()
-    altered = 0
-    for _ in train_gpt.train(args, model, optimizer, rows, range(args.steps)):
-        ranks |= named(robust).keys()
-        report = robust.report()
-        altered += bool(report and report.flagged)
-    yield {
-        "variant": "healthy",
-        "named": len(ranks),
-        "altered": altered,
-        "verdicts": len(robust.verdicts()),
-        "last_clean_step": int(robust.metrics()["byzccl/last_clean_step"]),
-    }

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Counts the steps that `against="faults"` alters while all ranks are healthy.
+"""Counts the steps that `robustify(model)` alters while all ranks are healthy.
 
 Each variant is a small language model with one trait that makes the ranks' gradients differ in a
 part of the model or in some steps. Every part is its own bucket or parameter group.
@@ -124,7 +124,7 @@ def healthy(steps: int, wrapper: str, verify_every: int, traits: tuple[str, ...]
     for trait in TRAITS if traits == ("all",) else traits:
         model = wrap(Model(trait), wrapper)
         optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-        robust = byzccl.robustify(model, against="faults", verify_every=verify_every)
+        robust = byzccl.robustify(model, verify_every=verify_every)
         named: set[int] = set()
         byzccl.watch(robust, on_exceed="warn", on_suspect=lambda r, named=named: named.add(r.rank))
         altered = before = 0

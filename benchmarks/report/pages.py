@@ -12,6 +12,7 @@ from benchmarks.report import summaries
 
 PAGES = [
     ROOT / "README.md",
+    ROOT / "benchmarks" / "README.md",
     *sorted((ROOT / "docs" / "results").glob("*.md")),
 ]
 _MARKED = re.compile(r"(<!-- begin: (\w+) -->).*?(<!-- end: \2 -->)", re.DOTALL)
@@ -35,11 +36,10 @@ def _summary(name: str) -> str:
     cases = _CASES.get(name, (name,))
     results = [read(STORED / f"{case}.json") for case in cases]
     facts = dict.fromkeys(
-        text.format(value)
+        text.format(one.context[key])
         for key, text in _FACTS.items()
         for one in results
         if key in one.context and (key != "torch" or "versions" not in one.context)
-        for value in str(one.context[key]).split(" and ")  # A file may have rows of two versions.
     )
     source = f"Measured with `python -m benchmarks {' '.join(cases)}` ({', '.join(facts)})."
     summary = getattr(summaries, name)([row for one in results for row in one.rows])

@@ -259,8 +259,8 @@ _SKEWED = "dirichlet(alpha=0.1)"
 
 
 def _accuracy(found: Sequence[Row]) -> str:
-    """Formats the lowest accuracy among the rows."""
-    return "{percent:.1f} ± {sd:.1f}".format(**min(found, key=lambda row: row["percent"]))
+    (row,) = found
+    return "{percent:.1f} ± {sd:.1f}".format(**row)
 
 
 def accuracy_against(rows: list[Row]) -> str:
@@ -274,11 +274,6 @@ def accuracy_against(rows: list[Row]) -> str:
         for row in where(rows, partition=partition, rule=rule, history=history)
     ]
     return pivot(shown, "`{attack}`", "{column}", _accuracy)
-
-
-def accuracy_rivals(rows: list[Row]) -> str:
-    shown = sorted(rows, key=lambda row: (row["momentum"], row["rule"]))
-    return pivot(shown, "`{rule}`", "momentum {momentum:g}", _accuracy)
 
 
 def defences(rows: list[Row]) -> list[Row]:
@@ -315,23 +310,3 @@ def outliers(rows: list[Row]) -> str:
         return f"{sum(row['harmed'] for row in cell)} of {sum(row['runs'] for row in cell)}"
 
     return pivot(rows, "{group}", "{reducer}", harmed)
-
-
-def accuracy_heterogeneity(rows: list[Row]) -> str:
-    names = {_SKEWED: "skewed", "extreme": "extreme"}
-    shown = [row | {"data": names[row["partition"]]} for row in rows]
-    return pivot(shown, "`{rule}`", "`{attack}`, {data}", _accuracy)
-
-
-def accuracy_bucketing(rows: list[Row]) -> str:
-    names = {"iid": "IID", "extreme": "extreme"}
-    cells = [
-        row | {"column": f"{names[row['partition']]}: {whose}", "text": text}
-        for row in rows
-        for whose, text in (("lab", _accuracy([row])), ("paper", row["published"]))
-    ]
-    return pivot(cells, "`{rule}`", "{column}", lambda cell: cell[0]["text"])
-
-
-def accuracy_momentum(rows: list[Row]) -> str:
-    return pivot(rows, "`{rule}`", "`{attack}`, momentum {momentum:g}", _accuracy)

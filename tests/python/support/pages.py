@@ -9,7 +9,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")]
-PAGES += [ROOT / "benchmarks/scaling/README.md", ROOT / "tests/emulators/README.md"]
+PAGES += [*sorted((ROOT / "benchmarks").rglob("README.md")), ROOT / "tests/emulators/README.md"]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))
 FOLDERS = ("csrc", "kernels", "include", "torch_ext", "tests", "benchmarks", "docs", "cmake", ".ci")
 FENCE = re.compile(r"^( *)```(\w*)[^\n]*\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
