@@ -24,20 +24,31 @@ void add_to_runs(RankRuns& runs, int rank) {
 std::string name_runs(const health::Ranks& ranks, const RankRuns& runs) {
   std::set<int> all;
   for (const auto& [first, end] : runs) {
-    for (int rank = first; rank < end; ++rank) all.insert(rank);
+    for (int rank = std::max(first, 0); rank < std::min(end, ranks.size()); ++rank)
+      all.insert(rank);
   }
   return ranks.name({all.begin(), all.end()});
 }
 
 /// The second line of an attachment. Healthy replicas differ only in the first, with the moment.
-struct AttachedTopics {
+struct Topics {
   std::optional<PeriodicChecks::Attachment::Unseen> unseen;
   bool is_frozen = false;
   bool infers = false;
   std::optional<health::Inspected> reports;
   bool is_extra = false;
 };
-BYZCCL_JSON_FIELDS(AttachedTopics, unseen, is_frozen, infers, reports, is_extra)
+BYZCCL_JSON_FIELDS(Topics, unseen, is_frozen, infers, reports, is_extra)
+
+/// A malformed line counts as one without reports, so that the missed check names its rank.
+struct AttachedTopics : Topics {};
+void from_json(const health::Json& json, AttachedTopics& topics) {
+  try {
+    topics = {json.get<Topics>()};
+  } catch (const health::Json::exception&) {
+    topics = {};
+  }
+}
 
 }  // namespace
 
@@ -141,7 +152,7 @@ std::optional<PeriodicChecks::Reports> PeriodicChecks::inspect(const Loop& loop,
 }
 
 void PeriodicChecks::attach(const Loop& loop, const Attachment& attachment) {
-  AttachedTopics topics{attachment.unseen, attachment.is_frozen, attachment.infers, std::nullopt};
+  Topics topics{attachment.unseen, attachment.is_frozen, attachment.infers, std::nullopt};
   std::string details;
   if (attachment.reports != nullptr) {
     topics.reports = attachment.reports->own.reports;
