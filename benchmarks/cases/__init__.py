@@ -172,7 +172,7 @@ CASES = {
     ),
     "gpt_attacks": Case(
         "gpt_attacks", "that GPT's loss beside an attacker, with and without the history filter",
-        {"attack": ["none", "steady", "burst", "adaptive"], "steps": 600, "seed": 0},
+        {"attack": ["none", "steady", "erase", "burst", "adaptive"], "steps": 600, "seed": 0},
         {"steps": 3},
     ),
     "overview": Case(
