@@ -195,11 +195,14 @@ cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* 
 }
 
 cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status,
-                                     unsigned long long* id) {
+                                     unsigned long long* id, cudaGraph_t* graph) {
   cuda_on_cpu::use_context(__func__);
   const std::lock_guard lock(captures().mutex);
   const auto found = captures().all.find(stream);
-  if (found != captures().all.end()) *id = found->second->id;
+  if (found != captures().all.end()) {
+    *id = found->second->id;
+    if (graph != nullptr) *graph = found->second->graph.get();
+  }
   *status = found == captures().all.end() ? cudaStreamCaptureStatusNone
             : found->second->valid        ? cudaStreamCaptureStatusActive
                                           : cudaStreamCaptureStatusInvalidated;

@@ -25,6 +25,7 @@ struct CUgraph_st {
   using Node = std::function<cudaError_t(cudaStream_t)>;  ///< enqueues on the stream of a replay
   std::vector<Node> work;
   std::vector<void*> memory;  ///< allocated during the capture; lives as long as the graph
+  std::vector<std::shared_ptr<void>> user_objects;
 };
 
 namespace cuda_on_cpu {

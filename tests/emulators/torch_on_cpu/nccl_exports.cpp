@@ -52,9 +52,19 @@ EXPORT(ncclRedOpCreatePreMulSum,
 EXPORT(ncclRedOpDestroy, (ncclRedOp_t op, Comm comm), (op, comm))
 // clang-format on
 
+// Torch registers the memory of each CUDA graph. That only lets NCCL avoid copies.
+extern "C" ncclResult_t ncclCommRegister(Comm /*comm*/, void* data, size_t /*size*/,
+                                         void** handle) {
+  *handle = data;
+  return ncclSuccess;
+}
+extern "C" ncclResult_t ncclCommDeregister(Comm /*comm*/, void* /*handle*/) { return ncclSuccess; }
+
+LACK(ncclCommGrow)
 LACK(ncclCommInitAll)
 LACK(ncclCommInitRankScalable)
-LACK(ncclCommRegister)
+LACK(ncclCommRevoke)
 LACK(ncclCommShrink)
+LACK(ncclCommWindowRegister)
 
 }  // namespace torch_on_cpu::exports

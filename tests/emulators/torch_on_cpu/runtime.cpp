@@ -7,6 +7,7 @@
 
 #include <cstdio>
 #include <cstdlib>
+#include <memory>
 #include <mutex>
 #include <string>
 #include <utility>
@@ -87,6 +88,19 @@ cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t* executable, cudaGraph
 cudaError_t cudaGraphGetNodes(cudaGraph_t graph, void* nodes, std::size_t* count) {
   *count = graph->work.size();
   return nodes == nullptr ? cudaSuccess : cuda_on_cpu::answer(cudaErrorInvalidValue);
+}
+
+/// Torch gives each user object one reference, and moves it into a graph at once.
+cudaError_t cudaUserObjectCreate(std::shared_ptr<void>** object, void* data,
+                                 void (*destroy)(void*)) {
+  *object = new std::shared_ptr<void>(data, destroy);
+  return cudaSuccess;
+}
+
+cudaError_t cudaGraphRetainUserObject(cudaGraph_t graph, std::shared_ptr<void>* object) {
+  graph->user_objects.push_back(std::move(*object));
+  delete object;
+  return cudaSuccess;
 }
 
 /// Every launch of one of torch's own kernels begins with this call. Torch looks for its error in

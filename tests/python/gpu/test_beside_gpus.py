@@ -2,6 +2,7 @@
 """Programs choose a device that works, also with what `make demo` and `make test` leave."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -61,7 +62,7 @@ def test_the_tests_for_the_cpu_hide_the_gpus():
     ]
     arguments = ["-q", "-p", "no:cacheprovider", "-m", "not slow and not nightly"]
     said = output_of("-m", "pytest", *arguments, *(f"tests/python/{each}" for each in tests))
-    assert " passed" in said and "skipped" not in said
+    assert " passed" in said and not re.search(r"\d+ skipped", said)
 
 
 def test_train_gpt_chooses_the_cpu(torchrun):

@@ -101,14 +101,15 @@ def test_calls_that_nccl_has_only_queued_are_no_errors():
             dist.all_reduce(y, async_op=True).wait()
 
         is_old = calls.records_waits()
-        for work, count, reason in [
-            (in_a_region, 0, "coalescing") if is_old else (in_a_region, 2, None),
-            (chained, 0, "in flight"),
-            (awaiting_the_last, 4, None) if is_old else (awaiting_the_last, 2, "not seen"),
+        for work, count, reasons in [
+            (in_a_region, 0, ["coalescing"]) if is_old else (in_a_region, 2, []),
+            (chained, 0, ["in flight"] if is_old else ["in flight", "not seen"]),
+            (awaiting_the_last, 4, []) if is_old else (awaiting_the_last, 2, ["not seen"]),
         ]:
             wrong, verified, unverified = check(work)
             assert (wrong, sum(verified.values())) == (None, count)
-            assert [reason in each for each in unverified] == [True] * bool(reason)
+            assert len(unverified) == len(reasons), unverified
+            assert all(any(reason in each for each in unverified) for reason in reasons), unverified
         if EMULATED:  # NCCL itself may deadlock on this.
             calls.check_crossed_orders("cuda")
 
