@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-cmake_minimum_required(VERSION 3.28)
+cmake_minimum_required(VERSION 4.4)
 
 file(STRINGS include/byzccl/version.hpp version_line REGEX "BYZCCL_VERSION \"")
 string(REGEX MATCH "[0-9]+\\.[0-9]+\\.[0-9]+" version "${version_line}")
@@ -21,10 +21,15 @@ set(BYZCCL_SPLIT_FILES AUTO CACHE STRING "Compile the slowest files in parts: AU
 option(BYZCCL_UNITY "Compile several source files as one, which is much faster" ON)
 option(BYZCCL_WERROR "Our own warnings are errors (the presets turn it on)" OFF)
 
-set(CMAKE_CXX_STANDARD 20)
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 16)
+  message(FATAL_ERROR "byzccl needs GCC 16 or later, but ${CMAKE_CXX_COMPILER} is "
+    "${CMAKE_CXX_COMPILER_VERSION}. Name another in CXX, and use a new build folder")
+endif()
+# nvcc 13.0 ends at C++20, so the kernels and all installed headers keep to that.
+set(CMAKE_CXX_STANDARD 23)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
-set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # there are none; gcc 14 would read every file twice
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # there are none; gcc would read every file twice
 set(CMAKE_POSITION_INDEPENDENT_CODE ON)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 if(NOT CMAKE_BUILD_TYPE)
@@ -75,7 +80,7 @@ target_compile_options(byzccl_flags INTERFACE
   $<$<COMPILE_LANG_AND_ID:CXX,Clang>:-fconstexpr-steps=100000000>  # and is ordered at compile time
   $<$<AND:$<BOOL:${BYZCCL_WERROR}>,$<COMPILE_LANGUAGE:CXX>>:-Werror>)
 if(BYZCCL_SANITIZE)
-  # -O1: instrumented SIMD code takes gcc minutes a file above it. Instrumentation also makes gcc 12
+  # -O1: instrumented SIMD code takes gcc minutes a file above it. Instrumentation also makes gcc
   # see errors where there are none (inside std::regex, in copies of one lane): the ordinary build is
   # where warnings stop us.
   target_compile_options(byzccl_flags INTERFACE $<$<COMPILE_LANGUAGE:CXX>:-fsanitize=${BYZCCL_SANITIZE}

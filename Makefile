@@ -53,7 +53,9 @@ NEED_PTX := ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 ||
 SUBMAKE = $(MAKE) --no-print-directory -o setup
 RELEASED = $(HIDE_GPUS) PATH="$(BIN):$$PATH" $(BIN)/python tests/released/check.py
 CXX_FILES = git ls-files --cached --others --exclude-standard '*.h' '*.c' '*.hpp' '*.cpp' '*.cu' '*.cuh'
-TIDY = $(BIN)/clang-tidy --quiet --extra-arg=-fbracket-depth=1024 \
+# Without this flag, clang takes the library of the system's GCC, which may be an older one.
+GCC_FOR_CLANG = --gcc-install-dir=$(dir $(shell $(CXX) -print-libgcc-file-name))
+TIDY = $(BIN)/clang-tidy --quiet --extra-arg=$(GCC_FOR_CLANG) --extra-arg=-fbracket-depth=1024 \
        --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations \
        --extra-arg=-Wno-unknown-warning-option --extra-arg=-Wno-ignored-gch
 # The folder in which .ci/tidy-new remembers the files that have passed.
@@ -71,8 +73,8 @@ stage = @$(begin_stage)
 STAGE_TABLE = awk -F '\t' '$$1 == $(BYZCCL_START) { if (name) printf "%6d s  %s\n", $$2 - at, name; \
 	at = $$2; name = $$3 }' $(STAGES)
 
-# The newest torch that is tested; the oldest is the one that .ci/setup installs.
-VERSION := 2.16.0
+# The oldest torch that is supported; the newest is the one that .ci/setup installs.
+VERSION := 2.11.0
 # Tests of whatever differs most between versions of torch: operators, torch.compile, c10d, DDP's
 # hooks.
 QUICK_TESTS := $(addprefix tests/python/,rules/test_ops.py rules/test_vectors.py rules/test_previous.py \
@@ -88,7 +90,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
          asan-whole tsan-whole schedules simulate source-install-test slurm-test ptx simulate-losses battery \
          soak stalls fuzz tidy gpu-report gpu-oldest
 
-.PHONY: help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
+.PHONY: help demo test style ci nightly setup nvcc build package test-build test-package ctest ctest-whole pytest \
         slow-test slow-ctest slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
@@ -102,7 +104,7 @@ help:
 	@echo '  make docs       the documentation as a site, build/site/index.html; its links are checked'
 	@echo '  make lint       ruff, clang-format, codespell, mypy; links and widths of pages'
 	@echo '  make ci         make test, lint, docs, the slow tests, the whole build with CUDA, clang-tidy and the install test'
-	@echo '  make nightly    the long tests: the newest torch, frameworks, Arm, simulations, fuzzing and sanitizers'
+	@echo '  make nightly    the long tests: the oldest torch, frameworks, Arm, simulations, fuzzing and sanitizers'
 	@echo '  make gpu-report builds for the GPU at hand, tests and times byzccl, and writes out/gpu/report.md'
 	@echo
 	@echo 'More tests'
@@ -136,7 +138,7 @@ help:
 	@echo '                  tests/python/gpu on the GPUs, or without any on the emulator; ARGS="-k fsdp" for some'
 	@echo '  make ptx        the kernels as nvcc compiled them, on an interpreter of their PTX'
 	@echo '  make gpu-build  the kernels for the architectures 80, 90, 100 and 120'
-	@echo '  make gpu-oldest compiles for sm_75 with CUDA 12.8 and g++ 11, and without Highway'
+	@echo '  make gpu-oldest compiles for sm_75 with CUDA 12.8, and without Highway'
 	@echo '  make gpu-suite  builds, tests and measures everything CUDA; without a GPU on the emulator'
 	@echo '  make gpu-bundle the same, built here to be run elsewhere: gpu-suite ARGS="--bundle FOLDER"'
 	@echo
@@ -150,6 +152,7 @@ help:
 	@echo 'Other targets'
 	@echo '  make bench      speed against the machine and against peers; ARGS=--quick for a short run'
 	@echo '  make setup      only install what all of them need (they do it by themselves)'
+	@echo '  make nvcc       install nvcc beside torch, on a machine without a CUDA toolkit'
 	@echo '  make clean      remove build folders, demo-out/ and lab-out/'
 
 # The demo runs on the CPU, in the build of `make test`. It builds the CUDA part only to keep an
@@ -234,6 +237,10 @@ nightly: setup
 setup:
 	$(call stage,Setup)
 	@.ci/setup
+
+# For a machine without a CUDA toolkit. Torch pins the version.
+nvcc: setup
+	@$(BIN)/python -m pip install -q --disable-pip-version-check torch 'cuda-toolkit[nvcc,cccl,crt,nvvm]'
 
 build: setup
 	$(call stage,Build)
@@ -330,7 +337,7 @@ lint: setup
 	@$(BIN)/python -m pytest -q --noconftest tests/python/docs/test_docs_text.py
 
 tidy-setup: setup
-	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==23.1.7
+	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==23.1.8
 
 # Each file is checked alone, which also finds missing includes and unused declarations.
 tidy: tidy-setup
@@ -441,10 +448,11 @@ stalls: test-build
 
 fuzz: test-package
 	$(call stage,Build with libFuzzer)
-	@.ci/setup clang libclang-rt-dev
-	@command -v clang++ >/dev/null || { echo 'libFuzzer needs clang and libclang-rt-dev'; exit 1; }
+	@.ci/setup clang-22 libclang-rt-22-dev
+	@command -v clang++-22 >/dev/null || { echo 'libFuzzer needs clang-22 and libclang-rt-22-dev'; exit 1; }
 	@$(BIN)/python -m pip install -q --disable-pip-version-check 'atheris>=2.3'
-	@$(CONFIGURE) -G Ninja -S tests/tools/fuzz -B build-fuzz -DCMAKE_CXX_COMPILER=clang++ >/dev/null
+	@$(CONFIGURE) -G Ninja -S tests/tools/fuzz -B build-fuzz -DCMAKE_CXX_COMPILER=clang++-22 \
+	  -DCMAKE_CXX_FLAGS=$(GCC_FOR_CLANG) >/dev/null
 	@$(BIN)/cmake --build build-fuzz
 	$(call stage,Hostile bytes and text)
 	@ls tests/tools/fuzz/corpus | xargs -P $(CORES) -n 1 .ci/fuzz $(FUZZ_SECONDS)
@@ -471,7 +479,7 @@ gpu-build: setup
 	@$(BIN)/cmake --build build-archs --target byzccl_cuda
 
 gpu-oldest:
-	$(call stage,The oldest GPU and compilers)
+	$(call stage,The oldest GPU and CUDA)
 	@.ci/build-oldest $(ARGS)
 
 # On a GPU it uses the installed torch, whose CUDA is more likely to match the driver and nvcc.

@@ -28,6 +28,10 @@ endif()
 if("$ENV{CUDACXX}" STREQUAL "")
   set(ENV{CUDACXX} ${nvcc})
 endif()
+if(NOT CMAKE_CUDA_HOST_COMPILER AND "$ENV{CUDAHOSTCXX}" STREQUAL "")
+  byzccl_find_host_compiler(${nvcc} host)
+  set(ENV{CUDAHOSTCXX} ${host})
+endif()
 
 # The toolkit from PyPI has its libraries in lib, where its nvcc does not look, and the runtime only
 # under its soname, where -lcudart does not find it.
@@ -61,8 +65,8 @@ if(NOT CMAKE_CUDA_COMPILER)
   foreach(name CMAKE_CUDA_COMPILER CUDA_CUDART CUDA_cudart_LIBRARY)
     unset(${name} CACHE)
   endforeach()
-  byzccl_without_cuda("${nvcc} cannot build a program with ${CMAKE_CXX_COMPILER_ID} \
-${CMAKE_CXX_COMPILER_VERSION}. Name another nvcc in CUDACXX, or a host compiler in CUDAHOSTCXX")
+  byzccl_without_cuda("${nvcc} cannot build a program. It may need an older g++ beside yours: \
+install one, or name it in CUDAHOSTCXX. Or name another nvcc in CUDACXX")
 endif()
 
 byzccl_cuda_architectures("${BYZCCL_CUDA_ARCHITECTURES}" ${CMAKE_CUDA_COMPILER}
@@ -75,6 +79,8 @@ message(STATUS "CUDA architectures: ${BYZCCL_CUDA_ARCHITECTURES}")
 set(CMAKE_CUDA_ARCHITECTURES ${BYZCCL_CUDA_ARCHITECTURES})
 set(CMAKE_CUDA_RUNTIME_LIBRARY Shared)  # one CUDA runtime per process
 enable_language(CUDA)
+# The folders of an older host compiler would hide the C++ compiler's own libstdc++ from the linker.
+list(FILTER CMAKE_CUDA_IMPLICIT_LINK_DIRECTORIES EXCLUDE REGEX "/gcc/")
 find_package(CUDAToolkit REQUIRED)
 
 # Flags for our own device code, linked privately. fmad off: a product is fused into a sum only where

@@ -56,3 +56,17 @@ function(byzccl_find_nvcc must_match result reason)
   set(${reason} "no ${wanted} was found.${seen} Name one in CUDACXX, or its toolkit in CUDA_HOME. \
 From CUDA 13 on, pip installs one: pip install torch 'cuda-toolkit[nvcc,cccl,crt,nvvm]'" PARENT_SCOPE)
 endfunction()
+
+# nvcc refuses a GCC that is newer than itself, as 13.0 does GCC 16. If it refuses the default one,
+# this sets `result` to the newest g++ that it accepts. Only the launches of kernels use that one.
+function(byzccl_find_host_compiler nvcc result)
+  set(${result} "" PARENT_SCOPE)
+  foreach(name IN ITEMS "" g++-15 g++-14 g++-13 g++-12 g++-11)
+    list(TRANSFORM name PREPEND -ccbin= OUTPUT_VARIABLE flag)
+    execute_process(COMMAND ${nvcc} ${flag} -E -x cu /dev/null RESULT_VARIABLE status OUTPUT_QUIET ERROR_QUIET)
+    if(status EQUAL 0)
+      set(${result} "${name}" PARENT_SCOPE)
+      return()
+    endif()
+  endforeach()
+endfunction()

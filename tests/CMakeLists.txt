@@ -143,7 +143,7 @@ endif()
 
 foreach(program cpp_tests slow_cpp_tests)
   target_include_directories(${program} SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
-  # With -Og, gcc 12 has false alarms inside std::regex.
+  # With -Og, gcc has false alarms inside std::regex.
   target_compile_options(${program} PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-maybe-uninitialized>)
 endforeach()
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-# The stages of .ci/run as parallel jobs, and a short set of tests beside the newest torch.
+# The stages of .ci/run as parallel jobs, and a short set of tests beside the oldest torch.
 name: CI
 
 on:
@@ -18,7 +18,7 @@ jobs:
   make:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    container: ${{ matrix.container }}  # for the jobs that need nvcc
+    container: gcc:16
     timeout-minutes: 90
     strategy:
       fail-fast: false
@@ -27,24 +27,19 @@ jobs:
           - { name: lint, targets: lint }
           - name: tidy
             targets: tidy-new
-            container: nvidia/cuda:13.0.0-devel-ubuntu24.04
+            nvcc: true
           - { name: tests, targets: ctest pytest slow-pytest released }
           - { name: torch-cuda, targets: test-torch-cuda }
           - name: whole-build
             targets: whole-build-test install-test
-            container: nvidia/cuda:13.0.0-devel-ubuntu24.04
+            nvcc: true
           - { name: asan, targets: asan }
           - { name: tsan, targets: tsan }
-          - { name: newest-torch, targets: test-torch-quick }
+          - { name: oldest-torch, targets: test-torch-quick }
           - { name: fuzz, targets: fuzz-quick }
           - { name: docs, targets: docs }
     steps:
-      - name: Prepare the container
-        if: matrix.container
-        run: |
-          apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git make python3-venv
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # `make tidy-new` compares with earlier commits
@@ -55,13 +50,13 @@ jobs:
             ~/.cache/byzccl/tidy
           key: ccache-${{ matrix.name }}-${{ github.sha }}
           restore-keys: ccache-${{ matrix.name }}-
-      - name: Free disk space for a second torch
-        if: matrix.name == 'newest-torch'
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
+      - if: matrix.nvcc
+        run: .ci/run nvcc
       - run: .ci/run ${{ matrix.targets }}
 
   wheel:
     runs-on: ubuntu-24.04
+    container: gcc:16
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4

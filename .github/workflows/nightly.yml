@@ -14,7 +14,9 @@ jobs:
   make:
     name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
-    container: ${{ matrix.container }}  # for the jobs that need nvcc
+    container:
+      image: gcc:16
+      options: --privileged  # for the namespaces in which the test's Slurm runs
     timeout-minutes: 350
     strategy:
       fail-fast: false
@@ -40,26 +42,20 @@ jobs:
           - tidy
           - gpu-report
         include:
-          - { part: schedules, container: 'nvidia/cuda:13.0.0-devel-ubuntu24.04' }
-          - { part: tidy, container: 'nvidia/cuda:13.0.0-devel-ubuntu24.04' }
+          - { part: schedules, nvcc: true }
+          - { part: tidy, nvcc: true }
     steps:
-      - name: Prepare the container
-        if: matrix.container
-        run: |
-          apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git make python3-venv
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # `make tidy` compares with earlier commits
-      - name: Allow the user namespace in which the test's Slurm runs
-        if: matrix.part == 'slurm-test'
-        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - if: matrix.nvcc
+        run: .ci/run nvcc
       - run: .ci/run nightly PARTS=${{ matrix.part }}
 
   aarch64:
     runs-on: ubuntu-24.04
-    container: debian:12  # Ubuntu does not offer its packages for Arm to other machines
+    container: debian:testing  # for a cross compiler of GCC 16
     timeout-minutes: 350
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make python3-venv
@@ -68,20 +64,19 @@ jobs:
 
   gpu-build:
     runs-on: ubuntu-24.04
-    container: nvidia/cuda:13.0.0-devel-ubuntu24.04
+    container: gcc:16
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
-      - run: apt-get update && apt-get install -y --no-install-recommends make python3-venv
-      - run: .ci/run gpu-build ptx
+      - run: .ci/run nvcc gpu-build ptx
 
   gpu-oldest:
     runs-on: ubuntu-24.04
-    container: nvidia/cuda:12.8.1-devel-ubuntu22.04
+    container: gcc:16
     timeout-minutes: 120
     env:
       BYZCCL_HIGHWAY: 'OFF'
     steps:
       - uses: actions/checkout@v4
-      - run: apt-get update && apt-get install -y --no-install-recommends make python3-venv
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run gpu-oldest

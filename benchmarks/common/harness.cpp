@@ -16,7 +16,7 @@ bool any_failed = false;
 
 template <class T>
 void add_once(std::vector<T>& values, T value) {
-  if (std::find(values.begin(), values.end(), value) == values.end()) values.push_back(value);
+  if (!std::ranges::contains(values, value)) values.push_back(value);
 }
 
 /// Adds the numbers that follow `key` in the filter, either alone or as "(A|B)".
@@ -54,7 +54,7 @@ std::vector<Shape> shapes(std::vector<DType> dtypes, std::vector<std::int64_t> n
                           std::vector<std::int64_t> ds) {
   const std::string filter = benchmark::GetBenchmarkFilter();
   for (const DType dtype : kEveryDType) {
-    if (filter.find(to_text(dtype)) != std::string::npos) add_once(dtypes, dtype);
+    if (filter.contains(to_text(dtype))) add_once(dtypes, dtype);
   }
   add_from_filter(ns, "n:", 256);
   add_from_filter(ds, "d:", std::int64_t{1} << 34);

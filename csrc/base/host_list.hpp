@@ -19,8 +19,7 @@ constexpr std::size_t kMostHostLetters = 255;  ///< of a host, as in DNS
 inline std::vector<std::string_view> host_list_entries(std::string_view line) {
   std::vector<std::string_view> entries;
   for (std::size_t i = 0, start = 0; i <= line.size(); ++i) {
-    if (i == line.size() ||
-        std::string_view(" \t\v\f,;\"'").find(line[i]) != std::string_view::npos) {
+    if (i == line.size() || std::string_view(" \t\v\f,;\"'").contains(line[i])) {
       if (i > start) entries.push_back(line.substr(start, i - start));
       start = i + 1;
     } else if (line[i] == '[') {

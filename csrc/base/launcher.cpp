@@ -121,7 +121,7 @@ class Reader {
     const std::string host = host_name();
     const std::string without_domain = host.substr(0, host.find('.'));
     const std::vector<std::string> nodes = hosts_of(text_("SLURM_JOB_NODELIST"));
-    return std::ranges::find(nodes, without_domain) != nodes.end() ? without_domain : "";
+    return std::ranges::contains(nodes, without_domain) ? without_domain : "";
   }
 
   /// All ranks must get the same number, because their default options depend on it.
@@ -130,7 +130,7 @@ class Reader {
     const Launch launch = innermost();
     const int own = launch.local_size.value_or(1);
     if (launch.launcher == Launcher::kSlurm)  // Slurm joins equal counts, as in "8(x4)".
-      return text_("SLURM_STEP_TASKS_PER_NODE").find(',') == std::string::npos ? own : 1;
+      return text_("SLURM_STEP_TASKS_PER_NODE").contains(',') ? 1 : own;
     std::optional<int> nodes = number("OMPI_MCA_orte_num_nodes", 1);
     if (!nodes && own != launch.size) nodes = number("SLURM_JOB_NUM_NODES", 1);
     const int full_nodes = launch.size / own;
@@ -308,7 +308,7 @@ std::optional<int> launched_node_index(int global_rank) {
 
 std::vector<int> assign_gpus(const std::vector<VisibleGpus>& ranks) {
   std::vector<std::size_t> order(ranks.size());
-  std::iota(order.begin(), order.end(), 0);
+  std::ranges::iota(order, 0);
   // A rank that sees more GPUs must not take the only one of another.
   std::ranges::stable_sort(order, {}, [&](std::size_t rank) { return ranks[rank].ids.size(); });
   std::vector<int> indices(ranks.size(), -1);

@@ -347,7 +347,7 @@ class Communicator::Impl {
   void abstain_if_ignored(Ballot& ballot) const {
     const Path& path = executor->path();
     const int own = executor->transport().rank() / path.ranks_per_vector();
-    if (std::ranges::count(ballot.ignored, own) > 0) ballot.vote.participates = false;
+    if (std::ranges::contains(ballot.ignored, own)) ballot.vote.participates = false;
     std::erase_if(ballot.ignored, [&](int voter) { return voter >= 0 && voter < path.voters; });
   }
 

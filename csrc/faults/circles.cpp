@@ -42,8 +42,7 @@ std::vector<Circle> circles_in(const Statements& words) {
     for (; all.erase(next) > 0; next = awaited_by(next, words)) ranks.push_back(next);
     ranks.erase(ranks.begin(), std::ranges::find(ranks, next));
     if (ranks.size() < 2) continue;
-    // Clang 14, which builds the fuzzers on Debian 12, cannot compile std::ranges::rotate.
-    std::rotate(ranks.begin(), std::ranges::min_element(ranks), ranks.end());
+    std::ranges::rotate(ranks, std::ranges::min_element(ranks));
     circles.push_back({ranks});
   }
   std::ranges::sort(circles, {}, [](const Circle& circle) {

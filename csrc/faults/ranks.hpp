@@ -12,9 +12,7 @@
 
 namespace byzccl::collective {
 
-inline bool contains(const std::vector<int>& ranks, int rank) {
-  return std::find(ranks.begin(), ranks.end(), rank) != ranks.end();
-}
+using std::ranges::contains;
 
 /// Parses a rank in [0, n) at the start of `text`, and advances `text` past it.
 inline std::optional<int> take_rank(std::string_view& text, int n) {

@@ -73,7 +73,7 @@ bool is_accused(int rank, const std::vector<int>& named, const Statements& words
 
 /// Whether exactly the ranks in `named` form a wait-for cycle.
 bool is_circle(const std::vector<int>& named, const Statements& words) {
-  return !named.empty() && std::ranges::count(circles_in(words), named, &Circle::suspects) > 0;
+  return !named.empty() && std::ranges::contains(circles_in(words), named, &Circle::suspects);
 }
 
 /// Whether a verdict that blames `named` wrongly spares a violator that `own` reports. Where

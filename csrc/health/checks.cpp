@@ -30,7 +30,7 @@ bool Checks::take_inspection(const std::string& source, std::int64_t step, const
     has_passed |= is_pass;
     if (!is_extra || !is_pass) take_(source, finding);
     if (std::holds_alternative<Distrusted>(finding))
-      has_passed |= std::ranges::count(record_.failing(), source) == 0;
+      has_passed |= !std::ranges::contains(record_.failing(), source);
   }
   return has_passed;
 }

@@ -49,13 +49,10 @@ bool is_host_name(std::string_view text) {
   constexpr std::string_view kSymbols = "\xC2\xE2\xEF\xF0";
   constexpr std::string_view kMarks = ".:@+-";
   const auto is_letter = [&](char each) {
-    if (static_cast<unsigned char>(each) >= 0x80)
-      return kSymbols.find(each) == std::string_view::npos;
+    if (static_cast<unsigned char>(each) >= 0x80) return !kSymbols.contains(each);
     return std::isalnum(each) != 0 || each == '_';
   };
-  const auto is_allowed = [&](char each) {
-    return is_letter(each) || kMarks.find(each) != std::string_view::npos;
-  };
+  const auto is_allowed = [&](char each) { return is_letter(each) || kMarks.contains(each); };
   return !text.empty() && is_letter(text.front()) && !text.ends_with(':') &&
          std::ranges::all_of(text, is_allowed);
 }
@@ -68,7 +65,7 @@ std::set<std::string> names_in(HostList list) {
 
 /// Whether a line with this name is read as that host alone.
 bool reads_back(const std::string& host) {
-  if (host.size() > kMostHostLetters || host.find('[') != std::string::npos) return false;
+  if (host.size() > kMostHostLetters || host.contains('[')) return false;
   return names_in(hosts_in(host)) == std::set{host};
 }
 

@@ -72,7 +72,7 @@ void Monitor::stop(const std::vector<Standing>& causes, bool is_save) {
   for (const Standing& each : causes) {
     if (each.verdict.outcome != outcome) continue;
     const std::string line = Warning{each.code, each.said, {}, each.verdict.step}.text();
-    if (std::ranges::count(lines, line) == 0) lines.push_back(line);
+    if (!std::ranges::contains(lines, line)) lines.push_back(line);
     verdicts.push_back(each.verdict);
   }
   const std::optional<Moment> clean = record_.clean();

@@ -85,7 +85,7 @@ std::optional<Moment> Record::clean() const {
 std::vector<std::string> Record::not_covered(const std::string& except) const {
   std::vector<std::string> all;
   for (const auto& [key, what] : gaps_) {
-    if (!what.empty() && key.first != except && std::ranges::count(all, what) == 0)
+    if (!what.empty() && key.first != except && !std::ranges::contains(all, what))
       all.push_back(what);
   }
   return all;

@@ -81,7 +81,7 @@ void Reporter::write_start() {
                 {"verify_every", settings_.verify_every}};
     }
     std::vector<int> usual(ranks_.job_ranks.size());
-    std::iota(usual.begin(), usual.end(), 0);
+    std::ranges::iota(usual, 0);
     if (ranks_.job_ranks != usual) header["job_ranks"] = ranks_.job_ranks;
     header["writes_end"] = true;
     use_log([&] { log_->start(own, header); });
@@ -281,8 +281,7 @@ void Reporter::record_failure(const Warning& failure) {
   keep(failure);
   failed_at_ = step_;
   int first = ranks_.lowest();
-  while (first < ranks_.size() &&
-         std::ranges::count(failure.job_ranks, ranks_.job_ranks[first]) > 0)
+  while (first < ranks_.size() && std::ranges::contains(failure.job_ranks, ranks_.job_ranks[first]))
     ++first;
   // The log's writer may have died.
   if (log_->awaits_file() && first == ranks_.own) take_over_log(step_ + 1);

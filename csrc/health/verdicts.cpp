@@ -107,7 +107,7 @@ std::vector<Verdict> Verdicts::announce(std::int64_t step, const Diagnosis& diag
     const std::string action = exclude(verdicts);
     values["case"] = action;
     values["restart"] = reporter_.advice(/*has_device=*/true);
-    if (std::ranges::count(ranks, among.own) > 0 || has_shards_) host_.watch_saves();
+    if (std::ranges::contains(ranks, among.own) || has_shards_) host_.watch_saves();
     // The group of a device decides whether its errors still reach the model.
     is_damage = ranks_.row_of(verdicts.front().job_rank) && (has_shards_ || action != "excluded");
   }
@@ -174,7 +174,7 @@ void Verdicts::release(int rank) {
 
 std::vector<Verdict> Verdicts::unhandled() {
   const std::vector<Verdict> faulty = record_.faulty();
-  std::erase_if(unhandled_, [&](const Verdict& x) { return std::ranges::count(faulty, x) == 0; });
+  std::erase_if(unhandled_, [&](const Verdict& x) { return !std::ranges::contains(faulty, x); });
   return unhandled_;
 }
 
@@ -196,7 +196,7 @@ void Verdicts::take_damage(const std::string& source, const Damaged& damage) {
 
 void Verdicts::take_last_damage(const std::string& source, Notice notice, bool is_lasting) {
   const std::int64_t step = notice.step.value_or(reporter_.step());
-  const bool is_known = std::ranges::count(record_.failing(), source) > 0;
+  const bool is_known = std::ranges::contains(record_.failing(), source);
   record_.note(source, Failed{step});
   if (is_lasting) record_.note_damage(source, standing_of_damage(step, notice));
   if (is_lasting || !is_known) reporter_.tell_own_damage(std::move(notice));

@@ -23,7 +23,7 @@ struct Feature {
   std::string_view keyword = {};                       ///< in Use::declared
 
   bool is_used(const Query& query) const {
-    return (test != nullptr && test(query)) || std::ranges::count(query.use.declared, keyword) > 0;
+    return (test != nullptr && test(query)) || std::ranges::contains(query.use.declared, keyword);
   }
 };
 

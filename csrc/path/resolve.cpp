@@ -73,7 +73,7 @@ std::string table_in(const std::string& path) {
   require(file.is_open() && !file.bad(), "cannot be read");
   require(file.eof(), "is too large for one");
   require(printable(bytes).find_first_not_of(' ') != std::string::npos, "is empty");
-  require(bytes.find('\0') == std::string::npos, "is not UTF-8 text");
+  require(!bytes.contains('\0'), "is not UTF-8 text");
   return bytes;
 }
 

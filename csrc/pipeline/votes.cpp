@@ -68,7 +68,7 @@ std::vector<const void*> Votes::pick(std::span<const void* const> x) const {
 
 Votes plain_votes(int ranks) {
   Votes votes{.ranks = ranks, .voters = std::vector<int>(static_cast<std::size_t>(ranks))};
-  std::iota(votes.voters.begin(), votes.voters.end(), 0);
+  std::ranges::iota(votes.voters, 0);
   return votes;
 }
 

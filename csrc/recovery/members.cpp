@@ -13,7 +13,7 @@ namespace byzccl::recovery {
 
 Members Members::all(int size) {
   Members members{size, std::vector<int>(static_cast<std::size_t>(size))};
-  std::iota(members.ranks.begin(), members.ranks.end(), 0);
+  std::ranges::iota(members.ranks, 0);
   return members;
 }
 

@@ -189,7 +189,7 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
                                    left.size(), ": ", loss.what()),
                             members_of(left).lost());
     }
-    if (std::find(left.begin(), left.end(), rank_) == left.end()) {
+    if (!std::ranges::contains(left, rank_)) {
       const char* const whom = path_.has_voters() ? "this rank's voter" : "this rank";
       throw TransportError(concat("the others go on without ", whom, ": ", loss.what()), lost);
     }

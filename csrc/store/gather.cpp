@@ -33,7 +33,7 @@ std::vector<std::string> keys_of_parts(const std::string& key, const std::string
 
 std::vector<int> ranks_between(int first, int end) {
   std::vector<int> ranks(static_cast<std::size_t>(end - first));
-  std::iota(ranks.begin(), ranks.end(), first);
+  std::ranges::iota(ranks, first);
   return ranks;
 }
 

@@ -83,7 +83,7 @@ double median_of_finite(const std::vector<double>& values) {
 
 /// A layer that only some ranks use sets those apart in every step.
 bool has_data_of_all(const BucketReport& bucket) {
-  return bucket.typical_reach > 0 && std::ranges::count(bucket.norms, 0.0) == 0;
+  return bucket.typical_reach > 0 && !std::ranges::contains(bucket.norms, 0.0);
 }
 
 /// Returns the sum of `rows`, which have n values each. The time goes into reading them from

@@ -89,7 +89,7 @@ def test_a_c_program_builds_with_pkg_config(prefix: Path, tmp_path: Path) -> Non
     cuda = Path(cached("CUDA_CUDART")).parents[1] / "include"
     theirs = ["-isystem", cached("NCCL_INCLUDE_DIR"), "-isystem", cuda, "-pthread"]
     theirs += [cached("NCCL_LIBRARY"), cached("CUDA_CUDART")]
-    strict = ["-std=c99", "-pedantic", "-Wall", "-Wextra", "-Werror"]
+    strict = ["-std=c23", "-pedantic", "-Wall", "-Wextra", "-Werror"]
     source, program = ROOT / "docs/examples/c_train.c", tmp_path / "program"
     run(cached("CMAKE_C_COMPILER"), *strict, source, *ours.split(), *theirs, "-o", program)
     folders = f"{file.parents[1]}:{library_path()}"
@@ -135,7 +135,7 @@ def test_a_program_never_gets_two_copies_of_torch(prefix, tmp_path, is_found_fir
     ]
     project = tmp_path / "project"
     shutil.copytree(STRANGER, project)
-    lines = ["cmake_minimum_required(VERSION 3.28)", "project(user CXX)"]
+    lines = ["cmake_minimum_required(VERSION 4.4)", "project(user CXX)"]
     lines += calls if is_found_first else calls[::-1]
     lines += ["add_executable(tensors tensors.cpp)"]
     lines += ["target_link_libraries(tensors byzccl::torch torch_cpu)"]

@@ -35,7 +35,7 @@ def choose(tmp_path: Path, wish: str, torch_list: str, gpus: str) -> tuple[bool,
     nvcc = script(tmp_path / "nvcc", " ".join(f"compute_{n}" for n in (70, 75, 80, 86, 100, 90)))
     script(tmp_path / "bin" / "nvidia-smi", gpus or "driver 580.1 failed", 0 if gpus else 9)
     (tmp_path / "choose.cmake").write_text(
-        "cmake_minimum_required(VERSION 3.28)\n"
+        "cmake_minimum_required(VERSION 4.4)\n"
         f"include({ROOT}/cmake/CudaArchitectures.cmake)\n"
         f'byzccl_cuda_architectures("{wish}" {nvcc} chosen)\n'
         'message("${chosen}")\n'
@@ -142,7 +142,7 @@ def test_the_order_of_the_search_for_nvcc(tmp_path, beside, home, path, chosen):
         if version:
             fake_nvcc(tmp_path / folder, version)
     (tmp_path / "find.cmake").write_text(
-        "cmake_minimum_required(VERSION 3.28)\n"
+        "cmake_minimum_required(VERSION 4.4)\n"
         f"set(BYZCCL_TORCH_ROOT {tmp_path}/site/torch)\n"
         "set(BYZCCL_TORCH_CUDA_MAJOR 99)\n"
         f"include({ROOT}/cmake/Nvcc.cmake)\n"
@@ -151,6 +151,21 @@ def test_the_order_of_the_search_for_nvcc(tmp_path, beside, home, path, chosen):
     )
     found = cmake(tmp_path, "-P", tmp_path / "find.cmake", CUDA_HOME=str(tmp_path / "home"))
     assert found == (True, str(tmp_path / chosen / "bin" / "nvcc"))
+
+
+@pytest.mark.parametrize(
+    ("accepted", "chosen"), [("*", ""), ("-ccbin=g++-1[23]", "g++-13"), ("nothing", "")]
+)
+def test_nvcc_gets_the_newest_host_compiler_that_it_accepts(tmp_path, accepted, chosen):
+    (nvcc := tmp_path / "nvcc").write_text(f"#!/bin/sh\ncase $1 in {accepted}) ;; *) false; esac\n")
+    nvcc.chmod(0o755)
+    (tmp_path / "find.cmake").write_text(
+        "cmake_minimum_required(VERSION 4.4)\n"
+        f"include({ROOT}/cmake/Nvcc.cmake)\n"
+        f"byzccl_find_host_compiler({nvcc} host)\n"
+        'message("${host}")\n'
+    )
+    assert cmake(tmp_path, "-P", tmp_path / "find.cmake") == (True, chosen)
 
 
 @pytest.mark.parametrize("asked", ["ON", "AUTO"])
@@ -189,7 +204,7 @@ def test_nccl_must_match_the_major_version_of_cuda(tmp_path, other):
     wheel = fake_nccl(tmp_path / "site" / "nvidia" / "nccl", 97)
     toolkit = fake_nccl(tmp_path / "toolkit", other)
     (tmp_path / "CMakeLists.txt").write_text(
-        "cmake_minimum_required(VERSION 3.28)\n"
+        "cmake_minimum_required(VERSION 4.4)\n"
         "project(user NONE)\n"
         f"set(CMAKE_MODULE_PATH {ROOT}/cmake)\n"
         f"set(BYZCCL_TORCH_ROOT {tmp_path}/site/torch)\n"

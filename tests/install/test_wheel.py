@@ -120,7 +120,7 @@ print(byzccl.aggregate(torch.tensor([[1.0], [2.0], [2.0], [3.0], [9.0]]), "krum(
 sources = sys.argv[1]
 maps = open("/proc/self/maps").read()
 loaded = {line.split("/")[-1] for line in maps.splitlines() if "libbyzccl" in line}
-print(sorted(name for name in loaded if "attack" not in name))  # The linker may drop that one.
+print(sorted(loaded))
 assert sources + "/torch_ext" not in maps and sources + "/build" not in maps
 """
     run_there = {"cwd": tmp_path, "PYTHONPATH": str(site)}
@@ -128,7 +128,7 @@ assert sources + "/torch_ext" not in maps and sources + "/build" not in maps
     assert said == [
         str(site / "byzccl" / "__init__.py"),
         "2.0",
-        str(sorted(name for name in LIBRARIES - ON_CUDA - {"_C.so"} if "attack" not in name)),
+        str(sorted(LIBRARIES - ON_CUDA - {"_C.so"})),
     ]
 
 

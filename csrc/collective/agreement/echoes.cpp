@@ -48,7 +48,7 @@ bool Echoes::compare(const std::vector<Header>& headers) {
   for (int rank = 0; rank < group_.size(); ++rank) {
     own_[rank] = same(headers[rank], from_rank(headers[me], rank, headers)) ? 0 : 1;
   }
-  return std::ranges::count(own_, 1) > 0;
+  return std::ranges::contains(own_, 1);
 }
 
 void Echoes::post(const std::vector<Header>& headers) {

@@ -244,7 +244,7 @@ void Checks::exchange_receipts(Delivery& delivery, int tries) {
   Transfers receipts;
   delivery.receipts_out.resize(delivery.open.in.size());
   delivery.receipts_in.resize(delivery.open.out.size());
-  const bool all_fit = std::find(fits.begin(), fits.end(), false) == fits.end();
+  const bool all_fit = !std::ranges::contains(fits, false);
   const bool objection = delivery.secret && !all_fit;
   if (objection && tries == 1) delivery.objectors.push_back(group_.rank());
   const Receipt good = objection ? Receipt::kFitsAndObjects : Receipt::kFits;

@@ -26,7 +26,7 @@ void History::find_parent(Run& run, std::int64_t step, std::optional<double> cle
       earlier.push_back(&each);
   }
   const auto lacks_time = [&](const Run* each) {
-    return !clean_time || std::ranges::count(each->clean_times, *clean_time) == 0;
+    return !clean_time || !std::ranges::contains(each->clean_times, *clean_time);
   };
   const bool is_time_known = !std::ranges::all_of(earlier, lacks_time);
   if (is_time_known) std::erase_if(earlier, lacks_time);

@@ -69,7 +69,7 @@ void History::note_incident(Run& run, const Json& entry, std::int64_t step) {
     writer.listed.insert(machine);
     void_checks_before_loads(run);
     const std::int64_t number = job_rank.value_or(rank.value_or(0));
-    if (std::ranges::count(writer.faults, number, &Run::Fault::job_rank) > 0) return;
+    if (std::ranges::contains(writer.faults, number, &Run::Fault::job_rank)) return;
     // Earlier releases logged no row.
     const std::optional<std::int64_t> row = entry.contains("row")
                                                 ? logged::integer_if_any(field(entry, "row"))

@@ -53,7 +53,7 @@ std::optional<Damage> damage_in_report(const ValueSearch::Report& report,
 }
 
 bool is_failing(const Monitor& monitor) {
-  return std::ranges::count(monitor.record().failing(), kFiniteValues) > 0;
+  return std::ranges::contains(monitor.record().failing(), kFiniteValues);
 }
 
 /// Each group of experts has a source of its own.
@@ -154,7 +154,7 @@ Findings DamageJudge::ruin(const Monitor& monitor, std::int64_t step, const Merg
   const std::vector<int>& ranks = merged.ranks;
   if (ranks.empty()) return {};
   const Damage& damage = merged.worst.value();
-  if (!damage.is_ruin(std::ranges::count(ranks, monitor.ranks().lowest()) > 0)) return {};
+  if (!damage.is_ruin(std::ranges::contains(ranks, monitor.ranks().lowest()))) return {};
   const std::string who = monitor.ranks().name(ranks);
   if (damage.can_last(monitor))
     return {Damaged{.step = step, .notice = damage.notice(step, who), .source = kFiniteValues}};

@@ -65,7 +65,7 @@ std::string Meetings::await_result(const Member& member, const std::vector<int>&
   const std::vector<int> job_ranks = member.monitor.ranks().job_ranks;
   const bool is_lowest = own_place(member, ranks) == 0;
   std::vector<int> places(ranks.size());
-  std::iota(places.begin(), places.end(), 0);
+  std::ranges::iota(places, 0);
   std::optional<std::string> result;
   const auto is_decided = [&] {
     std::vector<std::optional<std::string>> texts;
@@ -99,9 +99,10 @@ std::string Meetings::await_result(const Member& member, const std::vector<int>&
   return *result;
 }
 
-std::variant<NoResult, std::string> Meetings::gather(const Member& member, const std::string& topic,
-                                                     const std::string& own, const Merge& merge,
-                                                     Clock::duration timeout) {
+std::expected<std::string, NoResult> Meetings::gather(const Member& member,
+                                                      const std::string& topic,
+                                                      const std::string& own, const Merge& merge,
+                                                      Clock::duration timeout) {
   const std::vector<int> ranks = present_ranks(member);
   if (ranks.size() == 1 || store_ == nullptr) return merge({{member.monitor.ranks().own, own}});
   const int place = own_place(member, ranks);
@@ -112,11 +113,13 @@ std::variant<NoResult, std::string> Meetings::gather(const Member& member, const
     result = await_result(member, ranks, posts, merge, timeout);
     member.monitor.reporter().block([&] { posts.remove(std::span(&place, 1)); });
   } catch (const Error& error) {
-    if (result.empty()) return NoResult{error.what()};  // Otherwise the others rely on the result.
+    // Once there is a result, the others rely on it.
+    if (result.empty()) return std::unexpected(NoResult{error.what()});
   }
   if (result.starts_with(kMergedMark)) return result.substr(1);
-  return NoResult{concat(result.erase(0, 1), " did not join the inspection of the model within ",
-                         std::chrono::duration<double>(timeout).count(), " s")};
+  return std::unexpected(
+      NoResult{concat(result.erase(0, 1), " did not join the inspection of the model within ",
+                      std::chrono::duration<double>(timeout).count(), " s")});
 }
 
 void Meetings::leave(const Member& member, const std::string& topic) const {
@@ -155,11 +158,11 @@ Inspected Meetings::inspect(const Member& member, const std::string& topic,
     return json_text(inspections.merge(reports.value().by_rank, fetch));
   };
   auto result = gather(member, topic + "/reports", json_text(own.reports), merge_reports, timeout);
-  if (const auto* const merged = std::get_if<std::string>(&result); merged && merged->empty())
+  if (result && result->empty())
     result = gather(member, topic + "/details", own.details, merge_details, timeout);
-  if (const auto* const none = std::get_if<NoResult>(&result)) return *none;
+  if (!result) return result.error();
   leave(member, topic);
-  return from_text<Inspected>(std::get<std::string>(result));
+  return from_text<Inspected>(*result);
 }
 
 bool Meetings::confirm(const Member& member, const Inspections& inspections,

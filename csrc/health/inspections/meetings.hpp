@@ -8,12 +8,12 @@
 #include <byzccl/pause.hpp>
 #include <chrono>
 #include <cstdint>
+#include <expected>
 #include <functional>
 #include <map>
 #include <optional>
 #include <string>
 #include <utility>
-#include <variant>
 #include <vector>
 
 #include "csrc/health/inspections/inspection.hpp"
@@ -50,9 +50,9 @@ class Meetings {
   std::string topic(const std::string& occasion, const std::string& purpose);
 
   /// Returns the lowest rank's `merge` of the texts of all. No earlier call may have had `topic`.
-  std::variant<NoResult, std::string> gather(const Member& member, const std::string& topic,
-                                             const std::string& own, const Merge& merge,
-                                             Clock::duration timeout);
+  std::expected<std::string, NoResult> gather(const Member& member, const std::string& topic,
+                                              const std::string& own, const Merge& merge,
+                                              Clock::duration timeout);
   /// Returns the merged reports. The ranks send their details only if the merge asks for some. The
   /// lowest rank returns last, because the store may end with its process.
   Inspected inspect(const Member& member, const std::string& topic, const Inspections& inspections,

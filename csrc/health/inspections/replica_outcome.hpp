@@ -59,7 +59,7 @@ struct ReplicaOutcome {
   bool has_bypass = false;
 
   bool has(Difference::Kind kind) const {
-    return std::ranges::find(findings, kind, &Difference::kind) != findings.end();
+    return std::ranges::contains(findings, kind, &Difference::kind);
   }
 };
 BYZCCL_JSON_FIELDS(ReplicaOutcome, findings, repairs, unequal, split, own_state, nonce, is_partial,

@@ -21,7 +21,7 @@ Machine machine_of_voter(const Ranks& ranks, int row) {
     numbers.push_back(std::to_string(job_rank));
     are_consecutive = are_consecutive && job_rank == ranks.job_ranks[first] + place;
     std::string host = ranks.machine(first + place).host;
-    if (std::ranges::find(hosts, host) == hosts.end()) hosts.push_back(std::move(host));
+    if (!std::ranges::contains(hosts, host)) hosts.push_back(std::move(host));
   }
   const std::string shown =
       are_consecutive ? numbers.front() + " to " + numbers.back() : join(numbers, ", ");
@@ -38,7 +38,7 @@ std::vector<int> Voters::compared() const {
 
 std::vector<int> Voters::ranks_of(int row) const {
   std::vector<int> members(ranks.per_row);
-  std::iota(members.begin(), members.end(), row * ranks.per_row);
+  std::ranges::iota(members, row * ranks.per_row);
   return members;
 }
 

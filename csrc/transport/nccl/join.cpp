@@ -14,6 +14,7 @@
 #include <algorithm>
 #include <array>
 #include <byzccl/cuda_device.hpp>
+#include <byzccl/limits.hpp>
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/nccl.hpp>
 #include <byzccl/subgroups.hpp>

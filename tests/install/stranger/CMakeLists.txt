@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
 # Somebody else's project, with nothing of ours but find_package.
-cmake_minimum_required(VERSION 3.28)
+cmake_minimum_required(VERSION 4.4)
 project(stranger LANGUAGES CXX)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 

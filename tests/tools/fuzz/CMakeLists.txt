@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: MIT
 # The readers of bytes and text from others, under libFuzzer: `make fuzz`. A project of its own: it
 # takes clang, and only a small part of the library.
-cmake_minimum_required(VERSION 3.28)
+cmake_minimum_required(VERSION 4.4)
 project(byzccl_fuzz LANGUAGES CXX)
-set(CMAKE_CXX_STANDARD 20)
+set(CMAKE_CXX_STANDARD 23)
 set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
 

@@ -85,7 +85,7 @@ std::optional<Sum> RobustBackend::sum_for(std::string_view collective, const Ten
   const std::vector<std::string>& robust = options_->collectives;
   const auto is_dense = [](const at::Tensor& tensor) { return tensor.layout() == at::kStrided; };
   std::string_view reason;
-  if (std::find(robust.begin(), robust.end(), collective) == robust.end()) {
+  if (!std::ranges::contains(robust, collective)) {
     reason = "collectives";
   } else if (!std::all_of(tensors.begin(), tensors.end(), is_dense)) {
     reason = "sparse";

@@ -373,9 +373,8 @@ void bind_meetings(py::module_& m) {
              bool has_steps) {
             const auto answer =
                 model_check_of(self, monitor, source, step).check(timeout, has_steps);
-            if (const auto* const none = std::get_if<health::NoResult>(&answer))
-              throw replicas::failed_model_check(*none);
-            return std::get<bool>(answer);
+            if (!answer.has_value()) throw replicas::failed_model_check(answer.error());
+            return *answer;
           },
           "monitor"_a, "source"_a, "step"_a, "timeout"_a, "has_steps"_a)
       .def(

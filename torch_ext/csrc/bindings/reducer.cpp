@@ -82,7 +82,7 @@ void add_selection(StepStatistics& statistics, Pending pending, std::optional<Pe
     record.report =
         measured ? with_distances(std::move(report), measured->report()) : std::move(report);
     record.deviating_parameter = module;
-    if (!module.empty() && std::ranges::count(record.report.broken, voter) > 0)
+    if (!module.empty() && std::ranges::contains(record.report.broken, voter))
       record.own = {-1, module};
     if (record.report.buckets.size() <= 1) record.bucket_names = {module};
     return record;

@@ -99,7 +99,7 @@ class StepChoices {
   }
   bool exclude_faulty(int voter, std::int64_t most) {
     const std::lock_guard lock(mutex_);
-    const bool is_out = std::ranges::count(ballot_.ignored, voter) > 0;
+    const bool is_out = std::ranges::contains(ballot_.ignored, voter);
     if (!is_out && std::ssize(ballot_.ignored) >= most) return false;
     std::set<int> faulty = faulty_;
     faulty.insert(voter);
@@ -132,7 +132,7 @@ class StepChoices {
  private:
   void leave_out(std::vector<int> ignored, const std::set<int>& faulty) {
     for (const int voter : faulty) {
-      if (std::ranges::count(ignored, voter) == 0) ignored.push_back(voter);
+      if (!std::ranges::contains(ignored, voter)) ignored.push_back(voter);
     }
     if (!faulty.empty()) std::ranges::sort(ignored);
     if (ignored != ballot_.ignored) check_changeable("the ignored ranks");

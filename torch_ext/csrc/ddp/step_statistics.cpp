@@ -194,7 +194,7 @@ void StepStatistics::wait_for_replays() {
       c10::impl::VirtualGuardImpl(device.type()).synchronizeDevice(device.index());
   } catch (const std::exception& error) {
     // Another thread's capture makes the wait fail too, and later replays must still be followed.
-    if (std::string_view(error.what()).find("captur") == std::string_view::npos) note_error();
+    if (!std::string_view(error.what()).contains("captur")) note_error();
   }
 }
 

@@ -159,9 +159,7 @@ constexpr std::int64_t kLongAlertSteps = 1000;
 constexpr double kThreshold = 9;  // the watch's default
 constexpr double kHuge = 100;     // a multiple of the threshold
 
-bool contains(const std::vector<int>& ranks, int rank) {
-  return std::find(ranks.begin(), ranks.end(), rank) != ranks.end();
-}
+using std::ranges::contains;
 
 /// After bucketing, the reaches belong to buckets and not to rows.
 double reach_of(const Report& report, int row) {

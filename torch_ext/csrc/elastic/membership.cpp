@@ -146,7 +146,7 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
       return agreed;
     } catch (const TransportError& loss) {
       // A process that makes every group fail must stay out, so that the others can continue.
-      const bool is_blamed = std::ranges::count(loss.suspects(), place) > 0;
+      const bool is_blamed = std::ranges::contains(loss.suspects(), place);
       if (losses == size_ || (is_blamed && was_blamed)) throw;
       was_blamed = is_blamed;
       std::vector<int> processes;
@@ -297,7 +297,7 @@ void Membership::clean(const std::string& present) {
   std::string links;
   std::vector<std::string> stale;
   for (const std::string& key : keys) {
-    if (key.ends_with("/next") && std::find(old.begin(), old.end(), key) == old.end()) {
+    if (key.ends_with("/next") && !std::ranges::contains(old, key)) {
       links += key + " ";
     } else if (key != "formed" && key != "links" && !key.starts_with(recovery::kHeartbeatKeys) &&
                !key.starts_with(present + "/")) {

@@ -311,10 +311,9 @@ bool LoopChecks::check_model(std::int64_t step, std::chrono::milliseconds timeou
   if (communicator_.survival())
     timeout = std::min<std::chrono::milliseconds>(timeout, communicator_.options().timeout);
   const auto answer = model_check(step).check(timeout);
-  const auto* const none = std::get_if<health::NoResult>(&answer);
-  if (none == nullptr) return std::get<bool>(answer);
-  if (!communicator_.survival()) throw replicas::failed_model_check(*none);
-  monitor_.checks().miss({step, none->reason});
+  if (answer.has_value()) return *answer;
+  if (!communicator_.survival()) throw replicas::failed_model_check(answer.error());
+  monitor_.checks().miss({step, answer.error().reason});
   return false;
 }
 

@@ -127,7 +127,7 @@ health::Machine LoopJob::machine(int rank, bool reads_all) {
   const std::lock_guard lock(mutex_);
   if (machines_.contains(rank)) return machines_.at(rank);
   std::vector<int> ranks(reads_all ? size_ : 1);
-  std::iota(ranks.begin(), ranks.end(), reads_all ? 0 : rank);
+  std::ranges::iota(ranks, reads_all ? 0 : rank);
   try {
     const auto texts = StoreGather(*posts_, "", rank_, size_).read(ranks);
     for (std::size_t i = 0; i < ranks.size(); ++i)

@@ -134,7 +134,7 @@ health::Ranks LoopMonitor::ranks_of_job() const {
   const Communicator& communicator = replica_.communicator;
   const CommunicatorOptions& options = communicator.options();
   std::vector<int> numbers(communicator.size());
-  std::iota(numbers.begin(), numbers.end(), 0);
+  std::ranges::iota(numbers, 0);
   const auto lowest = [&communicator] { return communicator.members()->ranks.front(); };
   return {.job_ranks = JobRanks(options.job_ranks).of_each(numbers),
           .own = communicator.rank(),

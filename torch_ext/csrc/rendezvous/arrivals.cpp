@@ -54,7 +54,7 @@ void check_same_device(const std::vector<Arrival>& arrivals, const JobRanks& job
 int common_ranks_per_voter(const std::vector<Arrival>& arrivals, int option,
                            const std::vector<int>& job_ranks) {
   const auto option_in = [](const std::string& voter) {
-    return voter.empty() ? "1" : voter.find(':') == std::string::npos ? voter : "node";
+    return voter.empty() ? "1" : voter.contains(':') ? "node" : voter;
   };
   const std::string first = option_in(arrivals.front().voter);
   std::vector<std::string> voters;

@@ -385,7 +385,7 @@ class Meeting {
     stay(suspects);
     // A rank that was missing from the earlier run has left no key, and cannot tell that run's
     // verdict from one that blames it for arriving late.
-    if (seen.kind != Kind::kGaveUp && std::ranges::count(suspects, options_.rank) > 0) {
+    if (seen.kind != Kind::kGaveUp && std::ranges::contains(suspects, options_.rank)) {
       throw TransportError(concat(verdict.what(),
                                   ". If the job was restarted, this may be the failure of an "
                                   "earlier run: restart the job once more"),
@@ -444,7 +444,7 @@ class Meeting {
   void stay(const std::vector<int>& suspects) {
     std::vector<std::string> awaited;
     for (int rank = 0; rank < options_.size; ++rank) {
-      if (std::find(suspects.begin(), suspects.end(), rank) == suspects.end()) {
+      if (!std::ranges::contains(suspects, rank)) {
         awaited.push_back(key(kLeft, rank));
       }
     }

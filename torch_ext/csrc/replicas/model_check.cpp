@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <ranges>
+#include <utility>
 
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/replicas/own_errors.hpp"
@@ -12,32 +13,26 @@ namespace byzccl::torch::replicas {
 namespace {
 
 using health::NoResult;
-using Answer = std::variant<NoResult, bool>;
+using Answer = std::expected<bool, NoResult>;
 
 /// A rank that does not close within this time of the first may have gone.
 constexpr std::chrono::seconds kClosingTime{2};
 /// The time in which the ranks that have all begun to close read their tensors.
 constexpr std::chrono::seconds kSearchTime{60};
 
-bool is_answer(const Answer& answer, bool wanted) {
-  const bool* const given = std::get_if<bool>(&answer);
-  return given != nullptr && *given == wanted;
-}
-
 /// Takes in all checks before the step, and returns whether none is missing.
 Answer await_results(const ModelCheck& call, const std::string& purpose, Clock::duration timeout) {
   if (!call.results) return true;
   if (!call.results->knows_ranks) return false;
-  const auto text_of = [](Outstanding value) { return std::to_string(static_cast<int>(value)); };
+  const auto text_of = [](Outstanding value) { return std::to_string(std::to_underlying(value)); };
   const auto greatest = [](const health::TextsByRank& posts) {
     return std::string(std::ranges::max(posts | std::views::values));
   };
   const std::string topic = call.meetings.topic(call.occasion, "results/" + purpose);
   for (int turn = 0;; ++turn) {  // The verifier limits the turns.
-    const auto gathered = call.meetings.gather(call.member, concat(topic, "/", turn),
-                                               text_of(call.results->post()), greatest, timeout);
-    if (const auto* const none = std::get_if<NoResult>(&gathered)) return *none;
-    const auto& all = std::get<std::string>(gathered);
+    const auto all = call.meetings.gather(call.member, concat(topic, "/", turn),
+                                          text_of(call.results->post()), greatest, timeout);
+    if (!all) return std::unexpected(all.error());
     if (all != text_of(Outstanding::kResults)) return all == text_of(Outstanding::kNothing);
     call.unverified(call.results->take_posted);
   }
@@ -56,12 +51,12 @@ Answer inspect_now(const ModelCheck& call, Clock::duration timeout, bool is_fina
   const health::Inspections inspections = call.inspections().only([&](const auto& each) {
     return each.is_in_model_check && (has_others || each.confirmation == nullptr);
   });
-  Answer has_passed;
+  Answer has_passed = std::unexpected(NoResult());
   call.out_of_turn(is_final, [&] {
     const health::Inspected merged = call.meetings.inspect(
         call.member, call.meetings.topic(call.occasion, "check"), inspections, call.step, timeout);
     if (const auto* const none = std::get_if<NoResult>(&merged)) {
-      has_passed = *none;
+      has_passed = std::unexpected(*none);
       return;
     }
     if (is_final) take_ruin(call, inspections, std::get<health::TextsByName>(merged));
@@ -82,8 +77,7 @@ bool meet_at_close(const ModelCheck& call) {
   if (!should_agree || is_model_ruined(call) || !call.may_meet()) return false;
   const auto ignore = [](const health::TextsByRank&) { return std::string(); };
   const std::string topic = call.meetings.topic(call.occasion, "close");
-  return std::holds_alternative<std::string>(
-      call.meetings.gather(call.member, topic, "here", ignore, kClosingTime));
+  return call.meetings.gather(call.member, topic, "here", ignore, kClosingTime).has_value();
 }
 
 /// Returns whether it has searched this rank's model.
@@ -103,7 +97,7 @@ bool search_together(const ModelCheck& call) {
 Answer ModelCheck::check(Clock::duration timeout, bool has_steps) const {
   Answer is_judged = false;
   const auto tell_unread_errors = [&] {
-    if (results && !is_answer(is_judged, true)) tell_own_errors(monitor, results->verifier);
+    if (results && is_judged != true) tell_own_errors(monitor, results->verifier);
   };
   try {
     if (has_steps) is_judged = await_results(*this, "check", timeout);
@@ -112,20 +106,20 @@ Answer ModelCheck::check(Clock::duration timeout, bool has_steps) const {
     throw;
   }
   tell_unread_errors();
-  if (std::holds_alternative<NoResult>(is_judged)) return is_judged;
-  Answer has_passed;
+  if (!is_judged.has_value()) return is_judged;
+  Answer has_passed = std::unexpected(NoResult());
   unverified([&] {
     const bool may_repair = repairs();
     if (may_repair) repair();
     has_passed = inspect_now(*this, timeout, /*is_final=*/!may_repair);
-    if (!may_repair || !is_answer(has_passed, false)) return;
+    if (!may_repair || has_passed != false) return;
     repair();
     has_passed = inspect_now(*this, timeout, /*is_final=*/true);
   });
-  if (std::holds_alternative<NoResult>(has_passed)) return has_passed;
-  const bool is_sound = is_answer(has_passed, true) && !awaits_update() &&
+  if (!has_passed.has_value()) return has_passed;
+  const bool is_sound = *has_passed && !awaits_update() &&
                         monitor.record().causes(health::OnFault::kThrowIfDamaged).empty();
-  if (is_answer(is_judged, true)) monitor.checks().note_judged(step, is_sound && sees_all());
+  if (*is_judged) monitor.checks().note_judged(step, is_sound && sees_all());
   return is_sound;
 }
 
@@ -135,8 +129,8 @@ bool ModelCheck::close(bool has_loaded) const {
   bool is_judged = !is_over && (!results || results->outstanding() == Outstanding::kNothing);
   if (!is_over && (has_met || monitor.ranks().size() == 1)) {
     const Answer awaited = await_results(*this, "close", kSearchTime);
-    is_judged = is_answer(awaited, true);
-    has_met &= std::holds_alternative<bool>(awaited);
+    is_judged = awaited.value_or(false);
+    has_met &= awaited.has_value();
   }
   unverified([&] {
     if ((has_met && search_together(*this)) || is_model_ruined(*this)) return;

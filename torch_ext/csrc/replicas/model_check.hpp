@@ -12,10 +12,10 @@
 #include <byzccl/error.hpp>
 #include <chrono>
 #include <cstdint>
+#include <expected>
 #include <functional>
 #include <optional>
 #include <string>
-#include <variant>
 
 #include "csrc/health/inspections/damage.hpp"
 #include "csrc/health/inspections/meetings.hpp"
@@ -70,7 +70,7 @@ struct ModelCheck {
   /// Returns whether the model is sound, after any repair. It verifies no device, so it makes no
   /// step clean. Each wait for the other ranks ends after `timeout`.
   /// @param has_steps  whether the monitor has got all steps so far
-  std::variant<health::NoResult, bool> check(Clock::duration timeout, bool has_steps = true) const;
+  std::expected<bool, health::NoResult> check(Clock::duration timeout, bool has_steps = true) const;
   /// Searches the model for the last time. The ranks do that together if they all call it at about
   /// this time, and it returns whether they have. It compares and repairs no replicas, because one
   /// rank may have loaded other weights to test them.

@@ -77,7 +77,7 @@ void merge_unseen(const health::ByRank<AttachedTopics>& topics, PeriodicChecks::
   const bool has_backward = std::ranges::any_of(topics, [](const auto& each) {
     const AttachedTopics& own = *each.second;
     return own.unseen && !own.is_frozen &&
-           std::ranges::count(own.unseen->first, kUnseenBackward) == 0;
+           !std::ranges::contains(own.unseen->first, kUnseenBackward);
   });
   for (const auto& [rank, own] : topics) {
     if (own->is_frozen) add_to_runs(merged.frozen, rank);
@@ -267,7 +267,7 @@ void PeriodicChecks::take_coverage(const Loop& loop, std::int64_t step, const Me
 /// It warns once of each kind. Default checks get a warning only if no step can be clean.
 void PeriodicChecks::take_unseen(const Loop& loop, std::int64_t step, const Merged& merged) {
   const auto lacks = [&](std::string_view key) {
-    return std::ranges::count(*merged.unseen, key, &UnseenWork::key) > 0;
+    return std::ranges::contains(*merged.unseen, key, &UnseenWork::key);
   };
   has_seen_passes_ = !lacks(kUnseenBackward) && !lacks(kUnseenBackwardReplays);
   const bool is_default = loop.monitor.settings().verifies_by_default;
@@ -278,7 +278,7 @@ void PeriodicChecks::take_unseen(const Loop& loop, std::int64_t step, const Merg
   RankRuns ranks;
   std::string summary;
   const auto add_new = [](std::vector<std::string>& all, const std::string& text) {
-    if (std::ranges::count(all, text) == 0) all.push_back(text);
+    if (!std::ranges::contains(all, text)) all.push_back(text);
   };
   for (const UnseenWork& work : *merged.unseen) {
     const std::string kind = work.key.substr(0, work.key.find(" ("));

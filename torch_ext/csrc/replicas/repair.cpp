@@ -13,8 +13,8 @@
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <utility>
 
-#include "csrc/health/json.hpp"
 #include "csrc/base/job_ranks.hpp"
+#include "csrc/health/json.hpp"
 #include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/elastic/drift.hpp"
@@ -48,7 +48,7 @@ RepairPlan with_trusted_donors(RepairPlan plan, const Communicator& job) {
 std::vector<int> team_of(const RepairPlan& plan, const std::vector<int>& ranks) {
   std::vector<int> team = plan.donors;
   for (const auto& [rank, names] : plan.wanted) {
-    if (std::ranges::count(team, rank) == 0) team.push_back(rank);
+    if (!std::ranges::contains(team, rank)) team.push_back(rank);
   }
   std::erase_if(team, [&](int rank) { return !std::ranges::binary_search(ranks, rank); });
   if (std::ssize(team) > kMaxVectors) team.resize(kMaxVectors);
@@ -206,14 +206,14 @@ void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Sto
   const std::vector<int> ranks = ranks_of_part(job);
   const std::vector<int> team = team_of(plan, ranks);
   if (team.empty()) return;
-  const bool is_in_team = std::ranges::count(team, job.rank()) > 0;
+  const bool is_in_team = std::ranges::contains(team, job.rank());
   RepairKeys keys(store, plan.key());
   const auto at_end = c10::make_scope_exit([&] { keys.leave(is_in_team, std::ssize(ranks)); });
   if (!is_in_team) return keys.wait_for_team(job, host.interrupt);
 
   const at::NoGradGuard no_grad;
   const std::shared_ptr<Communicator> among = host.connect(team);
-  const bool is_donor = std::ranges::count(plan.donors, job.rank()) > 0;
+  const bool is_donor = std::ranges::contains(plan.donors, job.rank());
   ReductionSequence votes(*among, is_donor);
   const at::Tensor is_behind = at::full({1}, own == nullptr, at::kBool);
   if (votes.anybody(is_behind).item<bool>() || own == nullptr)

@@ -211,7 +211,7 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
     const Unequal own = outvoted(first);
     const auto is_far = [&](const std::string& key) { return own.contains(key) && own.at(key); };
     Keys taken = to_overwrite(replica, by_rank.at(donors.front()), own, faulty.contains(rank));
-    const auto is_left = [&](const auto& key) { return std::ranges::count(taken, key) == 0; };
+    const auto is_left = [&](const auto& key) { return !std::ranges::contains(taken, key); };
     const std::vector<Ranks> groups{Ranks{rank}, listed};
     find(Kind::kDamaged, groups, those_of(taken, is_far));
     if (is_ruined(replica) && std::ranges::none_of(taken, is_far))

@@ -53,7 +53,7 @@ std::int64_t UpdateGuard::apply(const std::vector<at::Tensor>& gradients, GuardO
     const at::Tensor flag = found_inf.defined() ? found_inf.to(device, at::kFloat) : found_inf;
     options.found_inf = flag.defined() ? flag.const_data_ptr<float>() : nullptr;
     const std::lock_guard lock(mutex_);
-    options.begins_update = std::ranges::count(begun_on_, device) == 0;
+    options.begins_update = !std::ranges::contains(begun_on_, device);
     if (options.begins_update) begun_on_.push_back(device);
     if (device.is_cpu()) {
       follow_torch_threads();

@@ -390,7 +390,7 @@ class C10dTransport : public Transport {
       timed_.put(key(rank()), "");
       std::vector<std::string> others;
       for (int peer = 0; peer < size(); ++peer) {
-        if (std::find(suspects.begin(), suspects.end(), peer) == suspects.end()) {
+        if (!std::ranges::contains(suspects, peer)) {
           others.push_back(key(peer));
         }
       }

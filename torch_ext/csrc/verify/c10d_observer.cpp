@@ -371,8 +371,8 @@ AfterFunction observe_collectives(const at::RecordFunction& function,
       for (const auto& step : steps) read_after_wait(wait, step->collectives);
     };
   }
-  const bool communicates = (name.starts_with("c10d::") || name.starts_with("symm_mem::")) &&
-                            name.find("barrier") == std::string_view::npos;
+  const bool communicates =
+      (name.starts_with("c10d::") || name.starts_with("symm_mem::")) && !name.contains("barrier");
   if (!call || (!communicates && open.empty())) return nullptr;
   if (communicates) return begin_collective(*call, steps);
   if (name == "aten::record_stream") return nullptr;  // Its schema says that it writes.

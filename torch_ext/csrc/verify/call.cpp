@@ -161,7 +161,7 @@ Tensors Call::results(c10::ArrayRef<c10::IValue> returned) const {
   for (std::size_t i = 0; i < returned.size(); ++i) {
     // A returned argument follows below.
     if (exempt != nullptr &&
-        (is_written(op.schema().returns()[i]) || std::ranges::count(exempt->results, i) > 0)) {
+        (is_written(op.schema().returns()[i]) || std::ranges::contains(exempt->results, i))) {
       continue;
     }
     const bool is_wanted = !mask.isBoolList() || mask.toBoolList().get(i);
@@ -170,7 +170,7 @@ Tensors Call::results(c10::ArrayRef<c10::IValue> returned) const {
     found.insert(found.end(), some.begin(), some.end());
   }
   for (std::size_t i = 0; exempt != nullptr && i < operands.size(); ++i) {
-    if (!writes(i) || std::ranges::count(exempt->arguments, argument(i).name()) > 0) continue;
+    if (!writes(i) || std::ranges::contains(exempt->arguments, argument(i).name())) continue;
     for (at::Tensor& x : tensors_in(operands[i])) found.push_back(std::move(x));
   }
   return found;

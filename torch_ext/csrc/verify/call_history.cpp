@@ -48,7 +48,7 @@ void CallHistory::add(const CheckedCalls& check) {
     if (errors.checks.size() == kListedChecks) errors.checks.erase(errors.checks.begin());
     errors.checks.push_back(checks_);
     for (const std::uint64_t call : failed) {
-      if (errors.calls.size() < kListedCalls && std::ranges::count(errors.calls, call) == 0) {
+      if (errors.calls.size() < kListedCalls && !std::ranges::contains(errors.calls, call)) {
         errors.calls.push_back(call);
       }
     }

@@ -505,7 +505,7 @@ std::string CollectiveRecords::text(std::size_t most) const {
   // The categories take turns, and so do the kinds within each, so that thousands of other calls
   // leave room for the gradients' sum. The hashes make it another sample in each check.
   std::vector<std::size_t> order(records.size()), turns(records.size());
-  std::iota(order.begin(), order.end(), 0);
+  std::ranges::iota(order, 0);
   std::ranges::sort(order, {}, [&](std::size_t i) { return records[i].call ^ records[i].kind; });
   for (const bool by_kind : {true, false}) {
     std::map<std::pair<std::uint64_t, std::uint64_t>, std::size_t> seen;

@@ -155,10 +155,10 @@ bool only_moves_data(const std::string& base) {
 /// Whether torch's own kernel does not repeat, or cannot take a new `out`.
 bool is_irregular(const std::string& base, const std::string& overload) {
   // For NaN, the polynomials return an uninitialized value.
-  if (base.find("_polynomial_") != std::string::npos) return true;
+  if (base.contains("_polynomial_")) return true;
   // These depend on the size or the layout that `out` had before.
   return overload.ends_with("out") &&
-         (base == "gelu" || base == "huber_loss" || base.find("batch_norm") != std::string::npos);
+         (base == "gelu" || base == "huber_loss" || base.contains("batch_norm"));
 }
 
 /// The calls that such an operator makes are verified instead.

@@ -23,7 +23,7 @@ Axis along(const Call& call, const at::Tensor& result, std::int64_t dim,
   Axis axis{.rows = result.size(dim), .operands = {}, .in_result = dim};
   for (std::size_t i = 0; i < call.operands.size(); ++i) {
     if (!call.operands[i].isTensor() || call.argument(i).is_out()) continue;
-    if (!std::empty(names) && std::ranges::count(names, call.argument(i).name()) == 0) continue;
+    if (!std::empty(names) && !std::ranges::contains(names, call.argument(i).name())) continue;
     const at::Tensor& x = call.operands[i].toTensor();
     const bool has_dim = x.defined() && -x.dim() <= dim && dim < x.dim();
     if (has_dim && x.size(dim) == axis.rows) axis.operands[i] = dim;
@@ -55,7 +55,7 @@ Axis reduction_axis(const Call& call, const at::Tensor& x) {
   if (given.isNone()) return {};
   std::vector<std::int64_t> dims = given.isInt() ? std::vector{given.toInt()} : given.toIntVector();
   for (std::int64_t& d : dims) d = c10::maybe_wrap_dim(d, x.dim());
-  const std::int64_t dim = longest(x, [&](auto d) { return std::ranges::count(dims, d) == 0; });
+  const std::int64_t dim = longest(x, [&](auto d) { return !std::ranges::contains(dims, d); });
   if (dims.empty() || dim < 0) return {};
   Axis axis = along(call, x, dim);
   if (!call.operand("keepdim").toBool()) {
@@ -70,7 +70,7 @@ Axis attention_axis(const Call& call) {
   if (call.tensor("attn_bias").defined() || call.tensor("q_descale").defined()) return {};
   // Torch's cache of cuDNN's graphs assumes that the query's strides determine the gradient's. It
   // also keeps a null entry if it fails to build one for other shapes.
-  if (call.name().find("cudnn_attention") != std::string::npos) return {};
+  if (call.name().contains("cudnn_attention")) return {};
   const std::int64_t dim = query.size(0) > 1 ? 0 : 1;  // samples, or else heads
   for (const char* const name : {"key", "value"}) {
     if (call.tensor(name).size(dim) != query.size(dim)) return {};
@@ -93,7 +93,7 @@ Axis flash_attention_axis(const Call& call) {
   for (std::size_t i = 0; i < call.operands.size(); ++i) {
     if (tensors_in(call.operands[i]).empty()) continue;
     const std::string& name = call.argument(i).name();
-    if (std::ranges::count(kWithHeads, name) > 0) {
+    if (std::ranges::contains(kWithHeads, name)) {
       axis.operands[i] = kHeads;
     } else if (!name.starts_with("cu_seqlens") && name != "rng_state") {
       return {};  // It may depend on the head, as ALiBi's slopes and the scales of FP8 do.

@@ -32,9 +32,8 @@ bool is_lack_of_memory(const std::exception& error) {
   if (dynamic_cast<const c10::OutOfMemoryError*>(&error) != nullptr) return true;
   if (dynamic_cast<const std::bad_alloc*>(&error) != nullptr) return true;
   const std::string message = message_of(error);
-  return std::ranges::any_of(
-      std::array{"MemoryError", "out of memory", "can't allocate memory"},
-      [&](const char* text) { return message.find(text) != std::string::npos; });
+  return std::ranges::any_of(std::array{"MemoryError", "out of memory", "can't allocate memory"},
+                             [&](const char* text) { return message.contains(text); });
 }
 
 }  // namespace

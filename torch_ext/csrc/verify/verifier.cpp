@@ -195,7 +195,7 @@ struct Verifier::State {
 
   void note_failed_collectives(const VerifiedOperators::Calls& unverified) const {
     for (const auto& [reason, count] : unverified) {
-      if (options.is_default && reason.find(verify::kCheckFailed) != std::string::npos)
+      if (options.is_default && reason.contains(verify::kCheckFailed))
         resources->breakdown.note("a call could not be verified: " + reason);
     }
   }
