@@ -143,7 +143,7 @@ help:
 	@echo '  make gpu-bundle the same, built here to be run elsewhere: gpu-suite ARGS="--bundle FOLDER"'
 	@echo
 	@echo 'Packages'
-	@echo '  make wheel      a manylinux wheel for the installed torch, into out/wheel/'
+	@echo '  make wheel      a wheel for the installed torch, into out/wheel/'
 	@echo '  make wheel-aarch64'
 	@echo '                  the same for Arm, built on Debian for x86-64'
 	@echo '  make source-install-test'
@@ -355,10 +355,8 @@ tidy-new: tidy-setup
 wheel: BYZCCL_CUDA = OFF
 wheel: setup
 	$(call stage,Wheel)
-	@rm -rf out/plain-wheel
 	@PATH="$(BIN):$$PATH" BYZCCL_CUDA=$(BYZCCL_CUDA) \
-	  $(BIN)/python -m pip wheel -q --no-build-isolation --no-deps -w out/plain-wheel .
-	@PATH="$(BIN):$$PATH" .ci/manylinux out/plain-wheel/*.whl out/wheel
+	  $(BIN)/python -m pip wheel -q --no-build-isolation --no-deps -w out/wheel .
 	@ls out/wheel
 
 wheel-aarch64: package

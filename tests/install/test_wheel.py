@@ -60,9 +60,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
         run(*command, *arguments, cwd=ROOT, limit=BUILD_LIMIT, CXX=cached("CMAKE_CXX_COMPILER"))
     finally:
         shutil.rmtree(build)
-    [plain] = folder.glob("*.whl")
-    run(ROOT / ".ci" / "manylinux", plain, folder / "repaired")
-    [path] = folder.glob("repaired/*.whl")
+    [path] = folder.glob("*.whl")
     return path
 
 
@@ -84,7 +82,7 @@ def test_holds_the_package_and_its_libraries(wheel: Path) -> None:
     entry_points = zipfile.ZipFile(wheel).read(f"{info}/entry_points.txt").decode()
     assert "[torch.distributed.backends]\nbyzccl = byzccl.backend:register" in entry_points
     python = f"cp{major}{minor}"
-    assert re.search(rf"-{python}-{python}-manylinux_2_\d+_{platform.machine()}\.", wheel.name)
+    assert re.search(rf"-{python}-{python}-linux_{platform.machine()}\.", wheel.name)
     names = zipfile.ZipFile(wheel).namelist()
     tracked = run("git", "ls-files", "torch_ext/byzccl", cwd=ROOT).split()
     assert {name.removeprefix("torch_ext/") for name in tracked} <= set(names)

@@ -20,6 +20,11 @@ import torch  # torch's shared libraries must be loaded before the extension
 try:
     from byzccl import _C  # noqa: F401
 except ImportError as error:
+    if "libstdc++" in str(error):
+        raise ImportError(
+            "byzccl needs the libstdc++ of the GCC that has built it, but this Python has loaded "
+            f"an older one. Update that, or put GCC's in LD_PRELOAD ({error})"
+        ) from error
     raise ImportError(
         f"byzccl's extension does not load beside torch {torch.__version__}; it does beside the "
         "minor version that it was built with. Rebuild it: pip install --force-reinstall "

@@ -14,7 +14,6 @@
 #include <algorithm>
 #include <array>
 #include <byzccl/cuda_device.hpp>
-#include <byzccl/limits.hpp>
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/nccl.hpp>
 #include <byzccl/subgroups.hpp>
@@ -207,7 +206,8 @@ bool is_same_on_all_ranks(Link& link, int ranks, double key) {
 /// With one GPU per node the all-gather may take PAT, whose connections the ring then shares.
 void connect_collectives(Transport& transport, Link& link, const CollectiveUse& use) {
   // A row has about one summary, or only a plan check if the ranks are too many for a rule.
-  const auto row_bytes = [](int ranks) -> std::size_t { return ranks <= kMaxVectors ? 8192 : 32; };
+  constexpr int kMostVoters = 256;  // as in a rule
+  const auto row_bytes = [](int ranks) -> std::size_t { return ranks <= kMostVoters ? 8192 : 32; };
   const int rank = transport.rank();
   const int size = transport.size();
   const auto sum = [&](Collectives& group, std::size_t bytes) {
