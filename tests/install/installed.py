@@ -90,12 +90,16 @@ def check_installation(python: Path) -> None:
     assert "step 20/20" in said and "suspects: rank 1 " in said, said
 
 
+def needed(program: Path) -> list[str]:
+    return re.findall(r"\(NEEDED\).*\[(.*)\]", run("readelf", "--dynamic", "--wide", program))
+
+
 def dynamic_section(library: Path) -> dict[str, list[str]]:
-    """Returns an ELF file's NEEDED libraries and the folders of its RUNPATH."""
+    """Returns the NEEDED libraries of one of our ELF files, and the folders of its RUNPATH."""
     text = run("readelf", "--dynamic", "--wide", library)
     assert "(RPATH)" not in text
     return {
-        "NEEDED": re.findall(r"\(NEEDED\).*\[(.*)\]", text),
+        "NEEDED": needed(library),
         "RUNPATH": [
             folder
             for line in re.findall(r"\(RUNPATH\).*\[(.*)\]", text)

@@ -293,7 +293,7 @@ def test_the_last_timed_call_still_has_its_attacker(start, tmp_path, flags):
 @pytest.mark.parametrize(
     "flags",
     [
-        "-z 1 -m 2 -a 1 -p 1 -r 0 -T 200 -f 1 -c true",
+        "-z 1 -m 2 -a 1 -p 1 -r 0 -T 200 -f 1 -c 1",
         "-z 2 -a 0 -C 1 -S 1 -y 1 -o avg",
         "-z 3 -m 2 -a 2 -u 1 -R 2 -d half",
         "-G 2 -m 2",

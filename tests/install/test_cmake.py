@@ -18,6 +18,7 @@ from installed import (
     extension_has_cuda,
     has_cuda,
     has_nccl,
+    needed,
     run,
 )
 
@@ -48,18 +49,18 @@ def test_a_stranger_builds_and_runs(prefix: Path, tmp_path: Path) -> None:
     assert run(tmp_path / "build" / "core") == "krum(f=1): 2\n"
     assert run(tmp_path / "build" / "tensors") == "mean: 2\n"
     torch = Path(importlib.util.find_spec("torch").origin).parent
-    is_linked = "libtorch_cuda.so" in dynamic_section(tmp_path / "build" / "tensors")["NEEDED"]
+    is_linked = "libtorch_cuda.so" in needed(tmp_path / "build" / "tensors")
     assert is_linked == (torch / "lib" / "libtorch_cuda.so").exists()
     device = tmp_path / "build" / "device"
     assert device.exists() == has_cuda()
     if has_cuda():
         said, other_runtime = run(device).splitlines()
-        asked = dynamic_section(device)["NEEDED"]
+        asked = needed(device)
         assert any(name.startswith("libcudart.so.") for name in asked)
         [library] = prefix.rglob("libbyzccl_cuda.so")
-        if "libnccl.so.2" in dynamic_section(library)["NEEDED"]:
+        if "libnccl.so.2" in needed(library):
             assert "libnccl.so.2" in asked
-            assert "libnccl.so.2" in dynamic_section(tmp_path / "build" / "tensors")["NEEDED"]
+            assert "libnccl.so.2" in needed(tmp_path / "build" / "tensors")
         # The CUDA runtime is the same. The GPU is used, or the runtime's error reports its absence.
         assert other_runtime == "0"
         assert said == "krum(f=1) on a GPU: 2" or said.startswith("CudaError: cuda")
