@@ -3,9 +3,9 @@
 
 import re
 import shutil
+import zipfile
 
 import pytest
-import torch
 
 from installed import ROOT, run
 from test_cmake import configure
@@ -38,10 +38,10 @@ def codes_in(output):
     return set(re.findall(r"\[([a-z-]+)\]", output)) - {"late-rank"}
 
 
-def weights_in(folder):
-    return torch.cat(
-        [x.flatten() for x in torch.jit.load(folder / f"step-{STEPS}.pt").parameters()]
-    )
+def tensors_in(folder):
+    """Returns the bytes of the weights and all state. An optimizer saves its own in any order."""
+    with zipfile.ZipFile(folder / f"step-{STEPS}.pt") as archive:
+        return sorted(archive.read(name) for name in archive.namelist() if "/data/" in name)
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +61,7 @@ def test_16_bits_reach_the_loss_of_float32_and_resume_alike(train, float32_loss,
     shutil.copytree(whole, resumed)
     (resumed / f"step-{STEPS}.pt").unlink()
     assert "resumed from" in train(f"--dtype={dtype}", f"--folder={resumed}")
-    assert torch.equal(weights_in(resumed), weights_in(whole))
+    assert tensors_in(resumed) == tensors_in(whole) != []
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])

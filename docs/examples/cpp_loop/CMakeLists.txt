@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 cmake_minimum_required(VERSION 4.4)
 project(cpp_loop LANGUAGES CXX)
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # There are none, and the scan would read all of torch again.
 
 if(NOT TARGET byzccl::torch)  # byzccl's own tests include this project.
   find_package(byzccl 0.9 REQUIRED COMPONENTS torch)

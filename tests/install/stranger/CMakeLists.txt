@@ -3,6 +3,7 @@
 cmake_minimum_required(VERSION 4.4)
 project(stranger LANGUAGES CXX)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # It would add flags.
 
 if(STRANGER_EXPECTS_NO_TORCH)
   find_package(byzccl 0.5 COMPONENTS torch)
