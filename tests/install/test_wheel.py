@@ -130,6 +130,19 @@ assert sources + "/torch_ext" not in maps and sources + "/build" not in maps
     ]
 
 
+@pytest.mark.skipif(torch.__version__ < "2.14", reason="older torch looks for no backends")
+def test_torch_finds_the_backend_by_its_name(site: Path, tmp_path: Path) -> None:
+    program = f"""
+import torch.distributed as dist
+try:
+    dist.init_process_group("byzccl", init_method="file://{tmp_path}/store", rank=0, world_size=1)
+except ValueError as error:
+    print(error)
+"""
+    said = run(sys.executable, "-c", program, cwd=tmp_path, PYTHONPATH=str(site))
+    assert said == "guarded_mean needs n >= 2 f + 1, got n = 1, f = 1\n"
+
+
 def test_runs_the_example_of_the_readme(wheel: Path, tmp_path: Path) -> None:
     python = new_environment(tmp_path)
     run(python, "-m", "pip", "install", "--no-index", wheel, PYTHONPATH="")

@@ -3,17 +3,11 @@
 
 import contextlib
 import os
-import sys
-from pathlib import Path
 
 import pytest
+import torch
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "torch_ext"))
-
-import torch  # noqa: E402
-
-import ranks  # noqa: E402
+import ranks
 
 torch.set_num_threads(1)  # the parent's threads would be missing in its forks
 with contextlib.suppress(OSError):  # tests/python/conftest.py says why

@@ -277,22 +277,6 @@ def test_a_forked_process_gets_an_error(rank):
     assert os.waitpid(pid, 0)[1] == 0
 
 
-@pytest.mark.skipif(
-    torch.__version__ < "2.14" or os.environ.get("BYZCCL_TESTED") != "installed",
-    reason="torch looks for backends in installed packages, since 2.14 (make test-torch)",
-)
-def test_torch_finds_the_backend_by_its_name(tmp_path):
-    program = f"""
-import torch.distributed as dist
-try:
-    dist.init_process_group("byzccl", init_method="file://{tmp_path}/store", rank=0, world_size=1)
-except ValueError as error:
-    print(error)
-"""
-    said = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True)
-    assert said.stdout == "guarded_mean needs n >= 2 f + 1, got n = 1, f = 1\n"
-
-
 PROGRAM = """
 import sys
 import torch
