@@ -5,8 +5,8 @@
 #include <bit>
 #include <byzccl/error.hpp>
 
-#include "csrc/device/planned.hpp"
 #include "csrc/base/rank_lists.hpp"
+#include "csrc/device/planned.hpp"
 
 namespace byzccl {
 namespace {

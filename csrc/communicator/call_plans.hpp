@@ -12,8 +12,8 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/agreement/header.hpp"
 #include "csrc/base/job_ranks.hpp"
+#include "csrc/collective/agreement/header.hpp"
 
 namespace byzccl {
 

@@ -6,8 +6,8 @@
 #include <cstddef>
 #include <limits>
 
-#include "csrc/communicator/mixed_weights.hpp"
 #include "csrc/base/rank_lists.hpp"
+#include "csrc/communicator/mixed_weights.hpp"
 
 namespace byzccl {
 namespace {

@@ -21,8 +21,8 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/device/fused_path.hpp"
 #include "csrc/base/job_ranks.hpp"
+#include "csrc/device/fused_path.hpp"
 
 namespace byzccl {
 

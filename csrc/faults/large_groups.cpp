@@ -8,8 +8,8 @@
 #include <string_view>
 #include <tuple>
 
-#include "csrc/faults/ranks.hpp"
 #include "csrc/base/rank_lists.hpp"
+#include "csrc/faults/ranks.hpp"
 
 namespace byzccl::collective {
 namespace {

@@ -11,8 +11,8 @@
 #include <string>
 #include <vector>
 
-#include "csrc/rule/registry.hpp"
 #include "csrc/base/terms.hpp"
+#include "csrc/rule/registry.hpp"
 
 namespace byzccl {
 namespace {

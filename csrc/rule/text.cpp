@@ -6,10 +6,10 @@
 #include <string>
 #include <vector>
 
-#include "csrc/rule/registry.hpp"
-#include "csrc/rule/table.hpp"
 #include "csrc/base/spelling.hpp"
 #include "csrc/base/terms.hpp"
+#include "csrc/rule/registry.hpp"
+#include "csrc/rule/table.hpp"
 
 namespace byzccl {
 namespace {

@@ -11,9 +11,9 @@
 #include <type_traits>
 #include <vector>
 
+#include "csrc/base/job_ranks.hpp"
 #include "csrc/collective/call.hpp"
 #include "csrc/device/fused_path.hpp"
-#include "csrc/base/job_ranks.hpp"
 
 namespace byzccl::collective {
 

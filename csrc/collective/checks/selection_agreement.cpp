@@ -5,9 +5,9 @@
 #include <cstddef>
 #include <string_view>
 
+#include "csrc/base/rank_lists.hpp"
 #include "csrc/collective/reduction.hpp"
 #include "csrc/integrity/digest.hpp"
-#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

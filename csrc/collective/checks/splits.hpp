@@ -9,8 +9,8 @@
 #include <string>
 #include <vector>
 
-#include "csrc/integrity/digest.hpp"
 #include "csrc/base/job_ranks.hpp"
+#include "csrc/integrity/digest.hpp"
 
 namespace byzccl::collective {
 

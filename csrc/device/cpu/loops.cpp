@@ -12,8 +12,8 @@
 #include <thread>
 #include <vector>
 
-#include "csrc/device/cpu/float_mode.hpp"
 #include "csrc/base/environment.hpp"
+#include "csrc/device/cpu/float_mode.hpp"
 
 namespace byzccl {
 namespace {

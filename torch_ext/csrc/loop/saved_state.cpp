@@ -15,8 +15,8 @@
 #include <set>
 #include <utility>
 
-#include "csrc/health/state_limits.hpp"
 #include "csrc/base/job_ranks.hpp"
+#include "csrc/health/state_limits.hpp"
 #include "torch_ext/csrc/common/as_real.hpp"
 #include "torch_ext/csrc/loop/module_reducer.hpp"
 
