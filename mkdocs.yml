@@ -101,6 +101,7 @@ nav:
       - Results:
           - results/performance.md
           - results/accuracy.md
+          - Method: benchmarks/README.md
           - GPU cost model: benchmarks/scaling/README.md
   - Internals, for contributors:
       - internals/architecture.md

@@ -8,7 +8,7 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = ("benchmarks/scaling/README.md", "tests/emulators/README.md")
+PAGES = ("benchmarks/README.md", "benchmarks/scaling/README.md", "tests/emulators/README.md")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -20,7 +20,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """The site's root stands for both the repository's root and docs/."""
     if page.file.src_uri in PAGES:
-        return markdown.replace("](../../docs/", "](../../")
+        return markdown.replace("../docs/", "../")
     for path in PAGES:
         markdown = markdown.replace(f"../{path}", path)
     return markdown

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 from torch.distributed import ProcessGroup
@@ -25,7 +25,9 @@ def declarations_of(value: object, keyword: str = "may_differ") -> tuple[Declara
     """Raises InvalidArgument, also for an iterator, which an adapter may have to read twice."""
     if value is None:
         return ()
-    found = tuple(value if isinstance(value, (list, tuple, set, frozenset)) else [value])
+    found: tuple[Any, ...] = tuple(
+        value if isinstance(value, (list, tuple, set, frozenset)) else [value]
+    )
     for each in found:
         if not isinstance(each, Declaration):
             raise InvalidArgument(

@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import suppress
 
 _exit_codes: dict[int, int] = {}
@@ -35,7 +35,7 @@ def is_interrupted() -> bool:
     return isinstance(sys.exc_info()[1] or last, KeyboardInterrupt)
 
 
-def identity_of(error: BaseException | None) -> Hashable:
+def identity_of(error: BaseException | None) -> tuple[object, ...] | None:
     """Tells exceptions apart without a reference, which would keep their frames' tensors alive."""
     if error is None:
         return None

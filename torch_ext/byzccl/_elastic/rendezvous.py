@@ -147,7 +147,7 @@ class Rendezvous:
                 "train() takes no `survive`: it forms a new group after a failure"
             )
         steps, step = integer_of(steps, "steps"), integer_of(step, "step")
-        defaults = {"init_sync": False, "broadcast_buffers": False}
+        defaults: dict[str, Any] = {"init_sync": False, "broadcast_buffers": False}
         is_shared = options.get("robust_buffers") or (ddp_options or {}).get("broadcast_buffers")
         if not is_shared and any(_keeps_statistics(part) for part in module.modules()):
             say("statistics-not-shared")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -96,8 +96,7 @@ def make_backend(name: str, opts: BackendArguments) -> core.Backend:
     store, rank, size, timeout = opts.store, opts.group_rank, opts.group_size, opts.timeout
     if plugin is not None:
         arguments = (opts, None) if plugin.extended_api else (store, rank, size, timeout)
-        backend: core.Backend = plugin.creator_fn(*arguments)
-        return backend
+        return cast(core.Backend, plugin.creator_fn(*arguments))
     if name == Backend.GLOO:
         gloo = core.ProcessGroupGloo(store, rank, size, timeout)
         gloo.options.global_ranks_in_group = opts.global_ranks_in_group

@@ -31,7 +31,7 @@ class Unreduced(dist.ProcessGroup):
     """Replaces FSDP's process group across replicas, so that each replica keeps its gradient."""
 
     def __init__(self, group: dist.ProcessGroup) -> None:
-        super().__init__(group.rank(), group.size())  # type: ignore[call-arg]
+        super().__init__(group.rank(), group.size())
         self.was_called = False
 
     def allreduce(  # type: ignore[override]

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -65,7 +65,8 @@ class _ReplicatedParameters:
         communicator = robust.communicators[0]
         if isinstance(communicator, MeshCommunicator) and communicator._options.parts > 1:
             rows = torch.tensor(communicator.global_ranks).view(len(robust.excluded), -1)
-            self._replica, _ = dist.new_subgroups_by_enumeration(rows.tolist())
+            own, _ = dist.new_subgroups_by_enumeration(rows.tolist())
+            self._replica = cast(dist.ProcessGroup, own)
         for parameter in self._parameters:
             hooks = accumulation_hooks(parameter)
             for key in [key for key, hook in hooks.items() if _is_trainers_average(hook)]:

@@ -220,7 +220,9 @@ def show_list(args: argparse.Namespace) -> Output | None:
         for must in ("system", "rule", "attack"):
             if rows and must not in names:
                 names.insert(0, must)
-        runs = [brief(r, names) | {"code": r.code, "state": store.state_of(r)} for r in rows]
+        runs: list[dict[str, Any]] = [
+            brief(r, names) | {"code": r.code, "state": store.state_of(r)} for r in rows
+        ]
     if args.json:
         return Output({"runs": runs}, "")
     table = Table("", ["key", "state", *names, "accuracy", "seconds"], [])

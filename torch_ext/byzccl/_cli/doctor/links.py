@@ -120,7 +120,7 @@ class _Search:
             except RuntimeError as error:
                 first = self._failure(members, sizes[0], "the connection", error)
                 continue
-            if self._ranks.rank in members:
+            if isinstance(group, dist.ProcessGroup):  # This rank is a member.
                 own, first = group, self._first_failure(group, members, sizes)
         found = filter(None, map(json.loads, self._share(json.dumps(first))))
         self.failures += [Failure(size, rank, text, tuple(of)) for size, rank, text, of in found]

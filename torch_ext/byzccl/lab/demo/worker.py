@@ -8,7 +8,7 @@ import os
 import time
 import warnings
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -50,7 +50,7 @@ class Worker:
         self.test_images = torch.from_numpy(dataset.test_images[self.rank :: settings.workers])
         self.test_labels = torch.from_numpy(dataset.test_labels[self.rank :: settings.workers])
         self.counts = True  # whether this rank's model is evaluated
-        self.side_group = dist.new_group(backend="gloo")
+        self.side_group = cast(dist.ProcessGroup, dist.new_group(backend="gloo"))
         # This concerns the first layer's gradient, whose single channel has no meaningful stride.
         warnings.filterwarnings("ignore", "Grad strides do not match bucket view strides")
 
