@@ -43,5 +43,8 @@ math(EXPR twice "2 * ${seeds}")
 add_test(NAME simulate COMMAND simulate 0:${seeds})
 add_test(NAME simulate_nodes COMMAND simulate ${seeds}:${twice})
 add_test(NAME simulate_losses COMMAND simulate_losses 0:${seeds})
-set_tests_properties(simulate_nodes PROPERTIES ENVIRONMENT LOCAL_WORLD_SIZE=2)
+# ASan's second stack for each thread would count toward the simulator's limit on memory.
+set_tests_properties(simulate simulate_nodes simulate_losses PROPERTIES
+  ENVIRONMENT ASAN_OPTIONS=detect_stack_use_after_return=0)
+set_property(TEST simulate_nodes APPEND PROPERTY ENVIRONMENT LOCAL_WORLD_SIZE=2)
 set_tests_properties(simulate simulate_nodes simulate_losses PROPERTIES TIMEOUT ${test_seconds} LABELS slow)
