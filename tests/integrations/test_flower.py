@@ -73,12 +73,18 @@ class LocalGrid:
     def get_node_ids(self):
         return self.nodes
 
-    def send_and_receive(self, messages, timeout):
-        answers = [
-            (self.answer(m.metadata.dst_node_id, arrays_of(m.content["arrays"])), m)
-            for m in messages
-        ]
-        return [Message(answer, reply_to=m) for answer, m in answers if answer is not None]
+    def push_messages(self, messages):
+        """Flower waits only for the messages whose ids it gets, so a silent node costs no time."""
+        self.replies = []
+        for m in messages:
+            m.metadata.__dict__["_message_id"] = str(m.metadata.dst_node_id)
+            answer = self.answer(m.metadata.dst_node_id, arrays_of(m.content["arrays"]))
+            if answer is not None:
+                self.replies.append(Message(answer, reply_to=m))
+        return [each.metadata.reply_to_message_id for each in self.replies]
+
+    def pull_messages(self, message_ids):
+        return self.replies
 
 
 def rounds(strategy, count=1, answer=reply, start=START, nodes=NODES):
@@ -235,7 +241,8 @@ def test_a_round_without_a_result_keeps_the_model(rule, reason, caplog):
         return reply(node, model | ({"half": model["half"] * np.nan} if node < 12 else {}))
 
     got, metrics = rounds(RobustStrategy(rule), 2, answer)
-    assert got == {} and metrics["excluded-node-ids"] == []  # Flower's result has no new model.
+    np.testing.assert_equal(got, START)
+    assert metrics["excluded-node-ids"] == []
     assert f"round 2 leaves the model unchanged: {reason}" in caplog.text
 
 
