@@ -363,7 +363,7 @@ def test_f_is_lowered_only_as_far_as_needed_and_never_below_zero(caplog):
         assert metrics["excluded-node-ids"] == [*silent, BAD]
     assert "the 6 others are combined by guarded_mean(f=2)" in caplog.text
     silent = [10, 11]
-    assert rounds(RobustStrategy(GUARDED), 1, answer, nodes=NODES[:3])[0] == {}
+    np.testing.assert_equal(rounds(RobustStrategy(GUARDED), 1, answer, nodes=NODES[:3])[0], START)
     assert "needs 3 clients, and only 1 are left" in caplog.text
 
 
