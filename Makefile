@@ -222,7 +222,7 @@ torch-suite: test-package
 	$(call stage,PyTorch's tests of torch.distributed)
 	@cd tests/python/support && $(HIDE_GPUS) $(BIN)/python torch_backend.py >/dev/null
 
-test-integrations:
+test-integrations: setup
 	$(call stage,Frameworks)
 	@$(HIDE_GPUS) .ci/test-integrations $(TESTS)
 
