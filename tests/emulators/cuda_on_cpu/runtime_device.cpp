@@ -2,7 +2,6 @@
 // The devices of the runtime emulator. They are small, so that benchmarks finish quickly on them.
 
 #include <execinfo.h>
-#include <pthread.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -12,7 +11,6 @@
 #include <cstdlib>
 #include <mutex>
 #include <set>
-#include <string_view>
 #include <utility>
 
 #include "cuda_on_cpu/runtime.hpp"
@@ -32,13 +30,6 @@ std::array<std::atomic<bool>, 1024> contexts{};
 std::atomic<int> first_context = -1;
 
 bool exists(int device) { return device >= 0 && device < machine().devices; }
-
-bool is_ignored_thread() {
-  const char* const ignored = std::getenv("CUDA_ON_CPU_IGNORED_THREAD");
-  std::array<char, 16> name{};
-  return ignored != nullptr && pthread_getname_np(pthread_self(), name.data(), name.size()) == 0 &&
-         std::string_view(name.data()) == ignored;
-}
 
 int multiprocessors() { return std::max(1, machine().multiprocessors); }
 
@@ -60,7 +51,7 @@ void use_context(const char* call) {
   constexpr auto kRelaxed = std::memory_order_relaxed;
   const int device = the_current_device;
   int own = device_of_rank;
-  if (own < 0 && !contexts.at(device).exchange(true, kRelaxed) && !is_ignored_thread()) {
+  if (own < 0 && !contexts.at(device).exchange(true, kRelaxed)) {
     first_context.compare_exchange_strong(own, device, kRelaxed);
     if (std::getenv("CUDA_ON_CPU_ONE_CONTEXT") == nullptr) return;
   }

@@ -22,8 +22,6 @@ def count_devices() -> int:
     return 0 if are_hidden else int(os.environ["CUDA_ON_CPU_DEVICES"])
 
 
-# These threads of torch create a context on device 0 if a test gives Gloo a CUDA tensor.
-os.environ["CUDA_ON_CPU_IGNORED_THREAD"] = "pt_gloo_runloop"
 torch.cuda._sleep = sleep
 # As with NVML, a process that has only counted its devices may still fork.
 torch.cuda._raw_device_count_nvml = count_devices

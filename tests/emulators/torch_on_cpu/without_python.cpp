@@ -21,8 +21,7 @@ void* load(const char* path, int flags) {
   reinterpret_cast<void (*)()>(dlsym(operators, "torch_on_cpu_replace_kernels"))();
   reinterpret_cast<void (*)()>(dlsym(operators, "torch_on_cpu_avoid_libraries"))();
   load(std::getenv("TORCH_ON_CPU_CUDA_PART"), RTLD_GLOBAL);
-  unsetenv("CUDA_ON_CPU_IGNORED_THREAD");  // A C++ loop gives Gloo no CUDA tensor.
-  unsetenv("LD_PRELOAD");                  // The program may start others that have no torch.
+  unsetenv("LD_PRELOAD");  // The program may start others that have no torch.
 }
 
 }  // namespace

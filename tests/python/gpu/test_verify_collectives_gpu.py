@@ -13,7 +13,8 @@ import collective_calls as calls
 import message_calls
 from byzccl.attack import DefectiveCollectives
 from collective_calls import check
-from gpu import EMULATED, NEEDS_NCCL, held_stream, on_gpus, sized
+from gpu import EMULATED, LIMIT, NEEDS_NCCL, held_stream, on_gpus, sized
+from ranks import run
 from verified import BAD
 
 pytestmark = NEEDS_NCCL
@@ -72,16 +73,13 @@ def test_sends_and_receives_are_verified():
 
 
 def test_gloo_is_verified_with_cuda_tensors():
-    def body(rank):
-        for name in (
-            "all_reduce",
-            "all_reduce callback",
-            "broadcast async",
-            "reduce_scatter async",
-        ):
+    def verify(*names):
+        for name in names:
             assert check(calls.forms("cuda")[name]) == (None, {name.split()[0]: 2}, {})
 
-    on_gpus(2, body)
+    on_gpus(2, lambda _: verify("all_reduce", "broadcast async", "reduce_scatter async"))
+    # torch runs a program's callback for Gloo on device 0, so both ranks must use that one.
+    run(2, lambda _: verify("all_reduce callback"), limit=LIMIT)
 
 
 def test_calls_that_nccl_has_only_queued_are_no_errors():

@@ -2,6 +2,7 @@
 #include "torch_ext/csrc/verify/c10d_observer.hpp"
 
 #include <ATen/core/LegacyTypeDispatch.h>
+#include <c10/core/StreamGuard.h>
 #include <dlfcn.h>
 
 #include <algorithm>
@@ -11,6 +12,7 @@
 
 #include "torch_ext/csrc/backend/robust_backend.hpp"
 #include "torch_ext/csrc/common/backward_errors.hpp"
+#include "torch_ext/csrc/common/completion_stream.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/transport/gloo_backend.hpp"
 #include "torch_ext/csrc/verify/c10d_call.hpp"
@@ -120,6 +122,17 @@ void read_after_backward(const Check& check) {
   at_end_of_backward([read] { at_end_of_backward(read); });  // It follows DDP's own callback.
 }
 
+/// For a callback that uses its future, torch selects the device of the thread that completed it.
+/// That is device 0 in Gloo's threads, and selecting it would create a context there.
+void read_in_callback(const Check& check, c10::ivalue::Future& future) {
+  const auto read = [weak = std::weak_ptr(check),
+                     stream = completion_stream(check->device())](c10::ivalue::Future& /*done*/) {
+    const c10::OptionalStreamGuard guard(stream);  // It also covers the check's destructor.
+    if (const Check alive = weak.lock()) alive->read_results(/*wait=*/true);
+  };
+  future.addCallback(read, /*uses_future=*/false);
+}
+
 void follow_work(const Check& check, const C10dCall& call, const Carrier& carrier,
                  const c10::intrusive_ptr<c10d::Work>& work) {
   if (!carrier.has_got_call()) check->skip("its backend has a rule");
@@ -133,9 +146,7 @@ void follow_work(const Check& check, const C10dCall& call, const Carrier& carrie
     read_after_backward(check);
   } else if (future) {
     check->expect({Completion::kFuture, future});
-    future->addCallback([weak = std::weak_ptr(check)](c10::ivalue::Future& /*completed*/) {
-      if (const Check alive = weak.lock()) alive->read_results(/*wait=*/true);
-    });
+    read_in_callback(check, *future);
     read_after_backward(check);
   } else if (call.is_async()) {
     BYZCCL_CHECK(!call.has_input_lists(), "its backend does not show when it is complete");
