@@ -1,11 +1,13 @@
 # SPDX-License-Identifier: MIT
 """DeepSpeed's engine on its CPU accelerator, in each of the ways in which it sums gradients."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
+from own_rules import protect_after_a_missing_rule
 from regression import flat, loss_of, network
 from torch.utils.checkpoint import checkpoint
 
@@ -121,7 +123,7 @@ def test_what_cannot_be_guarded_is_refused(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(deepspeed, "__version__", "0.19.1")
             refused(engine, "this is DeepSpeed 0.19.1")
-        robustify(engine)
+        protect_after_a_missing_rule(partial(robustify, engine))
         refused(engine, "by a rule already")
 
         # Like an optimizer that does its own communication.

@@ -18,6 +18,7 @@ from megatron.core.distributed import (
 from megatron.core.enums import ModelType
 from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.transformer import TransformerConfig
+from own_rules import protect_after_a_missing_rule
 from regression import flat, loss_of, network
 
 import byzccl
@@ -272,7 +273,7 @@ def test_what_cannot_be_guarded_is_refused(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(model.config, "cuda_graph_impl", "local")
             refused(model, "CUDA graphs")
-        robustify(model)
+        protect_after_a_missing_rule(partial(robustify, model))
         refused(model, "by a rule already")
         del model.bucket_groups[0].start_grad_sync
         with pytest.raises(byzccl.Error, match="no rule reduces its gradients"):

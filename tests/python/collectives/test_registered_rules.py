@@ -4,13 +4,16 @@
 import pickle
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-from own_rules import MISTAKES, everybody, krum, multi_krum, vectors
+from own_rules import MISTAKES, everybody, krum, multi_krum, protect_after_a_missing_rule, vectors
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -122,18 +125,22 @@ def test_robustify_trains_with_it_and_reports_its_failure(rank, options):
         trained(model, rank, 1)
 
 
-@pytest.mark.parametrize("wrap", [DistributedDataParallel, fully_shard])
-@on_ranks(3, fresh=True)
-def test_robustify_fails_on_all_ranks_if_one_lacks_the_rule(rank, wrap):
-    model = wrap(torch.nn.Linear(3, 3, bias=False))
-    if rank != 1:
-        byzccl.register_rule("late")(everybody)
-    with pytest.raises(byzccl.Error, match='unknown rule "late"'):
-        byzccl.robustify(model, "late(f=1)", timeout=1000)
-    byzccl.register_rule("late")(everybody)
-    robust = byzccl.robustify(model, "late(f=1)")
-    model(torch.ones(3)).sum().backward()
-    assert robust.report().weights.tolist() == [1 / 3] * 3
+@pytest.mark.parametrize("layout", ["DDP", "FSDP2", "HSDP", "DDP and TP", "FSDP2 and TP"])
+@on_ranks(4, fresh=True)
+def test_robustify_fails_on_all_ranks_if_one_lacks_the_rule(rank, layout):
+    model, mesh = torch.nn.Linear(4, 4, bias=False), None
+    if layout == "HSDP" or "TP" in layout:
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "inner"))
+    voters = 4 if mesh is None else 2
+    if "TP" in layout:
+        model, mesh = parallelize_module(model, mesh["inner"], ColwiseParallel()), mesh["dp"]
+    if "DDP" in layout:
+        model = DistributedDataParallel(model, device_mesh=mesh)
+    else:
+        fully_shard(model, mesh=mesh)
+    robust = protect_after_a_missing_rule(partial(byzccl.robustify, model))
+    model(torch.ones(4)).sum().backward()
+    assert robust.report().weights.tolist() == [1 / voters] * voters
 
 
 LEAVES_CALLS_BEHIND = """

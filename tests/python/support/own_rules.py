@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: MIT
 """Rules as a user registers them."""
 
+import pytest
 import torch
+import torch.distributed as dist
 
 import byzccl
 
@@ -27,6 +29,16 @@ def multi_krum(distances, f):
 def everybody(distances, f):
     assert distances.isfinite().all()
     return [1] * len(distances)
+
+
+def protect_after_a_missing_rule(protect):
+    """Checks that `protect` raises on all ranks while rank 1 lacks the rule, and repeats it."""
+    if dist.get_rank() != 1:
+        byzccl.register_rule("late")(everybody)
+    with pytest.raises(byzccl.Error, match='unknown rule "late"'):
+        protect(rule="late(f=0)", timeout=1000)
+    byzccl.register_rule("late")(everybody)
+    return protect(rule="late(f=0)")
 
 
 def _divides_by_zero(distances, f):

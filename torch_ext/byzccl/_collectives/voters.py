@@ -95,8 +95,12 @@ class MeshCommunicator(Communicator):
         super().__init__(dist.group.WORLD, device=device, **vars(options))
 
     def _members(self, group: dist.ProcessGroup) -> tuple[str, list[int]]:
-        digest = hashlib.sha256(str(sorted(self.global_ranks)).encode()).hexdigest()
-        return f"mesh-{digest[:16]}", self.global_ranks
+        return name_of_mesh(self.global_ranks), self.global_ranks
+
+
+def name_of_mesh(global_ranks: list[int]) -> str:
+    """Returns what takes the place of a group's name in the store's keys."""
+    return "mesh-" + hashlib.sha256(str(sorted(global_ranks)).encode()).hexdigest()[:16]
 
 
 def ranks(communicator: Communicator) -> Voters:

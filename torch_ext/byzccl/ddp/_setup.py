@@ -24,7 +24,6 @@ from byzccl.ddp._description import Description, describe
 from byzccl.ddp._robust import Robust
 from byzccl.ddp._survival import check_survival
 from byzccl.ddp._tensor_parallel import TensorParallel
-from byzccl.ddp._wrappers import ddp_of
 from byzccl.options import CommunicatorOptions, DdpKeywords, shows
 
 
@@ -90,11 +89,18 @@ def robustify(
             "warn" never stops. None is BYZCCL_ON_FAULT, or else "raise_if_damaged", and "warn" with
             `enforce=False`. A function gets each confirmed device's Verdict, and then None applies.
     """
-    unknown_rule.check_rule(rule, lambda: ddp_of(model).process_group)
+    unknown_rule.check_rule(rule, lambda: _members(describe(model), keywords))
     arguments = setting.arguments_of(rule, DdpKeywords, keywords)
     schedule = schedule_of(arguments)
     described = describe(model)
     return _attach(described, _connect(described, arguments), arguments, schedule)
+
+
+def _members(model: Description, keywords: DdpKeywords) -> unknown_rule.Members:
+    """Returns the ranks that _connect() connects first."""
+    if model.is_tensor_parallel and keywords.get("enforce", True):
+        return TensorParallel(model.ddp).layout.ranks
+    return model.ddp.process_group
 
 
 class _Connected(NamedTuple):

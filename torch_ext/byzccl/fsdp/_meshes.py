@@ -18,6 +18,7 @@ from byzccl._collectives.communicator import Communicator
 from byzccl._collectives.voters import MeshCommunicator
 from byzccl._torch.fsdp_groups import ParameterGroup, ranks_of
 from byzccl._training.refusals import unsupported
+from byzccl._training.unknown_rule import Members
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._narrowing import Narrowing
 from byzccl.fsdp._non_finite import Isolation
@@ -74,6 +75,10 @@ class Mesh:
         trained = (p for group in self.groups for p in group.parameters if p.requires_grad)
         own = self.ranks.numel()
         return sum(p.numel() * ranks // max(own, p.device_mesh.size()) for p in trained)
+
+    def members(self) -> Members:
+        """Returns the ranks that connect() connects first."""
+        return self.ranks if self._has_parts else self._places[0][0]
 
     def connect(self, arguments: Mapping[str, Any]) -> Robust:
         """Makes these the voters of a new Robust."""

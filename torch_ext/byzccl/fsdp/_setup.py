@@ -196,7 +196,7 @@ def robustify(
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
             only the shard dimension.
     """
-    unknown_rule.check_rule(rule, lambda: groups_of(model)[0].shard_group)
+    unknown_rule.check_rule(rule, lambda: meshes_of(_groups_of(model, mesh), mesh)[0].members())
     arguments = setting.arguments_of(rule, FsdpKeywords, keywords)
     schedule = schedule_of(arguments)
 

@@ -27,7 +27,7 @@ from byzccl._monitor import coverage
 from byzccl._rules.rule import RuleLike
 from byzccl._torch.requirements import require
 from byzccl._torch.tensors import copy_all
-from byzccl._training import refusals, setting
+from byzccl._training import refusals, setting, unknown_rule
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._experts import announce, check_vote
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
@@ -84,8 +84,11 @@ def _group_of(engine: Any, parameter: Any) -> Any:
     return engine.seq_data_parallel_group
 
 
-def _connect(engine: Any, arguments: Mapping[str, Any]) -> dict[_Ranks, BucketReducer]:
-    """Returns a reducer for each set of replicas. The first is the largest that is trained."""
+def _replicas(engine: Any) -> tuple[dict[_Ranks, dist.ProcessGroup], Counter[_Ranks]]:
+    """Returns the group and the trained elements of each set of replicas.
+
+    The first is the largest that is trained.
+    """
     n = engine.seq_data_parallel_group.size()
     groups, elements = dict[_Ranks, dist.ProcessGroup](), Counter[_Ranks]()
     for parameter in engine.module.parameters():
@@ -94,9 +97,18 @@ def _connect(engine: Any, arguments: Mapping[str, Any]) -> dict[_Ranks, BucketRe
         elements[ranks] += parameter.requires_grad * _size(parameter) * n // len(ranks)
     if all(len(ranks) == n for ranks in groups):
         group = engine.seq_data_parallel_group
-        return {_ranks_of(group): connect(group, engine.device, arguments)}
-    check_vote(setting.choose(arguments).step)
+        return {_ranks_of(group): group}, elements
     dense = max(groups, key=lambda ranks: (elements[ranks] > 0, len(ranks)))
+    return {dense: groups[dense]} | groups, elements
+
+
+def _connect(engine: Any, arguments: Mapping[str, Any]) -> dict[_Ranks, BucketReducer]:
+    """Returns a reducer for each set of replicas, in the order of _replicas()."""
+    groups, elements = _replicas(engine)
+    dense = next(iter(groups))
+    if list(groups) == [_ranks_of(engine.seq_data_parallel_group)]:
+        return {dense: connect(groups[dense], engine.device, arguments)}
+    check_vote(setting.choose(arguments).step)
     reducers = {dense: connect(groups[dense], engine.device, arguments)}
     robust = reducers[dense].robust
     robust._has_experts, parts = True, [(elements[dense], len(dense), robust.rule)]
@@ -342,9 +354,10 @@ def robustify(
     `engine.step()` raises Error if some gradients of that step have bypassed the rule. It logs a
     warning that names trainable parameters that DeepSpeed does not reduce.
     """
-    arguments = setting.arguments_of(rule, TrainingKeywords, keywords, "DeepSpeed")
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
         raise InvalidArgument(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
+    unknown_rule.check_rule(rule, lambda: next(iter(_replicas(engine)[0].values())))
+    arguments = setting.arguments_of(rule, TrainingKeywords, keywords, "DeepSpeed")
     if not deepspeed.__version__.startswith(_VERSION):
         raise refusals.unsupported(
             f"byzccl knows where DeepSpeed {_VERSION}x sums gradients, but this is DeepSpeed "

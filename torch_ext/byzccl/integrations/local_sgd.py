@@ -16,7 +16,7 @@ from byzccl._base.arguments import integer_of
 from byzccl._monitor import coverage
 from byzccl._monitor.model import WeakModel
 from byzccl._rules.rule import RuleLike
-from byzccl._training import setting
+from byzccl._training import setting, unknown_rule
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._buckets import connect, joined
 from byzccl.integrations._parameters import center_rule, spoils_parameters
@@ -58,6 +58,7 @@ class RobustModelAverager(ModelAverager):
         parameters = list(model.parameters())
         if not parameters:
             raise InvalidArgument("the model has no parameters")
+        unknown_rule.check_rule(rule, lambda: self.process_group)
         given = options | {"against": against}
         arguments = setting.arguments_of(
             rule, TrainingKeywords, given, "a model averager", "RobustModelAverager"

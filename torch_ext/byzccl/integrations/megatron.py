@@ -21,7 +21,7 @@ from byzccl._base.arguments import type_name
 from byzccl._collectives import launch_order
 from byzccl._monitor import coverage
 from byzccl._rules.rule import RuleLike
-from byzccl._training import refusals, setting
+from byzccl._training import refusals, setting, unknown_rule
 from byzccl.errors import Error, InvalidArgument
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
 from byzccl.integrations._needs import needs
@@ -214,10 +214,11 @@ def robustify(
     `model.finish_grad_sync()` raises Error if other code has replaced the reduction of a bucket.
     A warning names trainable parameters that Megatron does not reduce.
     """
-    arguments = setting.arguments_of(rule, TrainingKeywords, keywords, "Megatron-Core")
     if not isinstance(model, DistributedDataParallel):
         said = f"model must be Megatron-Core's DistributedDataParallel, got {type_name(model)}"
         raise InvalidArgument(str(refusals.unsupported(said)))
+    unknown_rule.check_rule(rule, lambda: model.intra_dp_cp_group)
+    arguments = setting.arguments_of(rule, TrainingKeywords, keywords, "Megatron-Core")
     if megatron.core.__version__ != _VERSION:
         raise refusals.unsupported(
             f"byzccl knows where Megatron-Core {_VERSION} reduces gradients, but this is "
