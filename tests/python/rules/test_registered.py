@@ -3,6 +3,7 @@
 
 import contextlib
 import pickle
+import signal
 
 import pytest
 import torch
@@ -65,7 +66,11 @@ def test_a_function_that_fails_is_reported(mistake):
         byzccl.aggregate(vectors(), "own_mistaken(f=1)")
 
 
-def test_ctrl_c_in_the_function_interrupts_the_program():
+def test_ctrl_c_in_the_function_interrupts_the_program(request):
+    # A shell's background job inherits an ignored SIGINT.
+    inherited = signal.signal(signal.SIGINT, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, inherited))
+
     @byzccl.register_rule("own_interrupted")
     def interrupted(distances, f):
         raise KeyboardInterrupt
