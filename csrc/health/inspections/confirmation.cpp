@@ -5,28 +5,24 @@
 
 namespace byzccl::health {
 
-bool Confirmation::needs_proof(std::int64_t step, const ReplicaOutcome& outcome,
-                               std::size_t parameters) const {
+bool Confirmation::needs_proof(std::int64_t step, const ReplicaOutcome& outcome) const {
   using enum Difference::Kind;
   if (is_perturbed_) return !outcome.unequal.empty();
   Unequal unrepaired = outcome.unequal;
-  std::size_t most = 0;  // the parameters that one rank gets
   for (const auto& [donors, wanted] : outcome.repairs) {
     for (const auto& [rank, keys] : wanted) {
-      most = std::max(most, keys.size());
       for (const std::string& key : keys) unrepaired.erase(key);
     }
   }
   const bool is_recent = proved_at_ && step >= *proved_at_ && step - *proved_at_ < kProofSteps;
   const auto is_known = [&](const auto& each) { return last_unequal_.contains(each.first); };
   if (is_recent && std::ranges::all_of(unrepaired, is_known)) return false;
-  const bool is_broad = outcome.has(kDamaged) && most > 1 && 2 * most >= parameters;
-  return is_broad || outcome.has(kTie) || outcome.has(kDiffers);
+  return outcome.is_broad || outcome.has(kTie) || outcome.has(kDiffers);
 }
 
 std::optional<Finding> Confirmation::defer(std::int64_t step, const ReplicaOutcome& outcome,
-                                           bool can_confirm, std::size_t parameters) {
-  if (!can_confirm || !needs_proof(step, outcome, parameters)) {
+                                           bool can_confirm) {
+  if (!can_confirm || !needs_proof(step, outcome)) {
     end_wait();
     return std::nullopt;
   }

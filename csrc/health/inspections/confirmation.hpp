@@ -15,7 +15,6 @@
 
 #pragma once
 
-#include <cstddef>
 #include <cstdint>
 #include <optional>
 #include <string>
@@ -36,9 +35,7 @@ class Confirmation {
   /// Takes the outcome of a periodic check, which replaces any that waits. If it must wait too,
   /// this returns the only finding for now, with which no step is clean.
   /// @param can_confirm  whether the parameters were read in a pass, and an update can be seen
-  /// @param parameters   how many this rank has reported
-  std::optional<Finding> defer(std::int64_t step, const ReplicaOutcome& outcome, bool can_confirm,
-                               std::size_t parameters);
+  std::optional<Finding> defer(std::int64_t step, const ReplicaOutcome& outcome, bool can_confirm);
   /// Takes the outcome after an update. Returns whether that one decides the check.
   bool prefers(const ReplicaOutcome& later);
   void end_wait();
@@ -59,7 +56,7 @@ class Confirmation {
   void wait_from(std::int64_t step) { since_ = step; }
 
  private:
-  bool needs_proof(std::int64_t step, const ReplicaOutcome& outcome, std::size_t parameters) const;
+  bool needs_proof(std::int64_t step, const ReplicaOutcome& outcome) const;
 
   bool is_waiting_ = false;
   std::int64_t step_ = 0;

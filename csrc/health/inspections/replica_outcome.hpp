@@ -57,12 +57,14 @@ struct ReplicaOutcome {
   bool is_partial = false;  ///< whether some rank holds tensors that are compared with no replica
   /// As Reporter::has_seen_bypass() on any rank. Replicas may then differ by design.
   bool has_bypass = false;
+  /// Whether a damaged replica is to get several parameters, and at least half of those compared.
+  bool is_broad = false;
 
   bool has(Difference::Kind kind) const {
     return std::ranges::contains(findings, kind, &Difference::kind);
   }
 };
 BYZCCL_JSON_FIELDS(ReplicaOutcome, findings, repairs, unequal, split, own_state, nonce, is_partial,
-                   has_bypass)
+                   has_bypass, is_broad)
 
 }  // namespace byzccl::health

@@ -18,11 +18,12 @@ using testing::Job;
 using Kind = Difference::Kind;
 using Keys = std::vector<std::string>;
 
-/// Rank 2 is to get these parameters.
+/// Rank 2 is to get these of its four parameters.
 ReplicaOutcome damage_in(const Keys& keys) {
   ReplicaOutcome outcome{{{Kind::kDamaged, {{2}, {0, 1}}, keys.front()}}};
   outcome.repairs.emplace_back(std::vector{0, 1}, ReplicaOutcome::Wanted{{2, keys}});
   for (const std::string& key : keys) outcome.unequal[key] = true;
+  outcome.is_broad = keys.size() > 1;
   return outcome;
 }
 
@@ -30,9 +31,8 @@ ReplicaOutcome difference_in(const std::string& key, Kind kind = Kind::kTie) {
   return {{{kind, {{0}, {1}, {2}}, key}}, {}, {{key, kind != Kind::kRounding}}};
 }
 
-/// The model has four parameters.
 bool waits(Confirmation& confirmation, std::int64_t step, const ReplicaOutcome& outcome) {
-  return confirmation.defer(step, outcome, /*can_confirm=*/true, 4).has_value();
+  return confirmation.defer(step, outcome, /*can_confirm=*/true).has_value();
 }
 
 TEST_CASE("a difference waits for an update if the program may have caused it") {
@@ -42,27 +42,19 @@ TEST_CASE("a difference waits for an update if the program may have caused it") 
   CHECK(waits(confirmation, 0, damage_in({"a", "b"})));
   CHECK(waits(confirmation, 0, difference_in("a")));
   CHECK(waits(confirmation, 0, difference_in("a", Kind::kDiffers)));
-  CHECK_FALSE(confirmation.defer(0, difference_in("a"), /*can_confirm=*/false, 4));
+  CHECK_FALSE(confirmation.defer(0, difference_in("a"), /*can_confirm=*/false));
   CHECK_FALSE(confirmation.is_waiting());
-}
-
-TEST_CASE("faults on two ranks are not taken for a perturbation of many parameters") {
-  ReplicaOutcome outcome = damage_in({"a"});
-  outcome.repairs.front().second.emplace_back(3, Keys{"b"});
-  outcome.unequal["b"] = true;
-  Confirmation confirmation;
-  CHECK_FALSE(waits(confirmation, 0, outcome));
 }
 
 TEST_CASE("a confirmed difference needs no new confirmation for 16 steps, or until a load") {
   Confirmation confirmation;
   const ReplicaOutcome tie = difference_in("a");
-  REQUIRE(std::get<NotCovered>(confirmation.defer(10, tie, true, 4).value()).blocks);
+  REQUIRE(std::get<NotCovered>(confirmation.defer(10, tie, true).value()).blocks);
   REQUIRE(confirmation.prefers(tie));
   confirmation.note_accepted(tie);
   CHECK_FALSE(waits(confirmation, 25, tie));
   CHECK(waits(confirmation, 25, difference_in("b")));
-  CHECK(std::holds_alternative<Failed>(confirmation.defer(26, tie, true, 4).value()));
+  CHECK(std::holds_alternative<Failed>(confirmation.defer(26, tie, true).value()));
   confirmation.after_load();
   CHECK_FALSE(confirmation.is_waiting());
   CHECK(waits(confirmation, 11, tie));

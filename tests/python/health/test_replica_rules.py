@@ -15,6 +15,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from byzccl import _C
+from byzccl._monitor.replicas.replica_vote import Outcome, Report, Row, Vote
 from ranks import listen, on_ranks
 
 
@@ -56,6 +58,40 @@ def test_damage_is_healed_again_after_a_split_has_ended(rank):
     weight.data[0, 0] += rank == BAD
     train(ddp, 5, optimizer=optimizer)
     assert clean_and_damaged(robust) == (15, 1)
+
+
+@pytest.mark.parametrize(
+    ("damaged", "is_broad"),
+    [({4: "a"}, False), ({4: "ab"}, True), ({3: "a", 4: "b"}, False)],
+    ids=str,
+)
+def test_only_damage_to_half_of_one_replica_needs_a_confirmation(damaged, is_broad):
+    def row(key, is_damaged):
+        (sketch,) = _C.sketches([torch.tensor([1.0, 2, 3, 4 + is_damaged])])
+        return Row(key, 4, is_damaged, 0, sketch, {}, 0, 0)
+
+    rows = [{key: row(key, key in damaged.get(rank, "")) for key in "abcd"} for rank in range(5)]
+    Vote().judge({k: Report(each, 0, None) for k, each in enumerate(rows)}, (), out := Outcome())
+    assert out.repairs == [([0, 1, 2], [(rank, list(keys)) for rank, keys in damaged.items()])]
+    assert out.is_broad == is_broad
+
+
+@on_ranks(6, limit=150)
+def test_ranks_with_empty_shards_confirm_a_difference_with_the_others(rank):
+    """The odd ranks hold a part of only two of the six parameters."""
+    torch.manual_seed(0)
+    said, model = listen(), torch.nn.Sequential(*map(torch.nn.Linear, (4, 4, 1), (4, 1, 1)))
+    torch.manual_seed(rank)
+    fully_shard(model, mesh=init_device_mesh("cpu", (3, 2), mesh_dim_names=("replicate", "shard")))
+    robust = byzccl.robustify(model, verify_every=3, timeout=20)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for step in range(14):
+        for parameter in model[0].parameters() if step == 4 and rank == 3 else ():
+            parameter.data.to_local().view(-1).numpy()[0] += 0.01
+        optimizer.zero_grad()
+        model(torch.randn(16, 4)).mean().backward()
+        optimizer.step()
+    assert clean_and_damaged(robust) == (12, 1) and len(said) == (rank == 0)
 
 
 @on_ranks(N, limit=150)

@@ -145,7 +145,8 @@ health::ReplicaOutcome outcome_of(py::handle out) {
           .unequal = out.attr("unequal").cast<health::Unequal>(),
           .nonce = out.attr("nonce").cast<std::string>(),
           .is_partial = out.attr("is_partial").cast<bool>(),
-          .has_bypass = out.attr("has_bypass").cast<bool>()};
+          .has_bypass = out.attr("has_bypass").cast<bool>(),
+          .is_broad = out.attr("is_broad").cast<bool>()};
 }
 
 /// Converts a byzccl._monitor.replicas.replica_vote.Report.
@@ -181,7 +182,8 @@ void bind_vote(py::module_& m) {
             replicas::Outcome out{.unequal = unequal};
             vote.judge(by_rank, faulty, out);
             const py::object findings = python_of(Json(out.findings));
-            return py::make_tuple(findings, out.repairs, out.unequal, out.split, out.own_state);
+            return py::make_tuple(findings, out.repairs, out.unequal, out.split, out.own_state,
+                                  out.is_broad);
           },
           py::arg("reports"), py::arg("faulty"), py::arg("unequal"));
 }
@@ -191,10 +193,10 @@ void bind_replica_findings(py::module_& m) {
   py::class_<Confirmation>(m, "Confirmation")
       .def(
           "defer",
-          [](Confirmation& self, Step step, py::handle outcome, bool can_confirm, int parameters) {
-            return self.defer(step, outcome_of(outcome), can_confirm, parameters);
+          [](Confirmation& self, Step step, py::handle outcome, bool can_confirm) {
+            return self.defer(step, outcome_of(outcome), can_confirm);
           },
-          "step"_a, "outcome"_a, "can_confirm"_a, "parameters"_a)
+          "step"_a, "outcome"_a, "can_confirm"_a)
       .def(
           "prefers",
           [](Confirmation& self, py::handle later) { return self.prefers(outcome_of(later)); },

@@ -209,7 +209,7 @@ ReplicaInspection::Merged ReplicaInspection::merge(const health::Monitor& monito
 health::Findings ReplicaInspection::judge(const health::Monitor& monitor, std::int64_t step,
                                           const Merged& merged, bool can_confirm) {
   const std::optional<health::Finding> for_now =
-      confirmation().defer(step, merged.value_or(Outcome()), can_confirm, reported_[step].size());
+      confirmation().defer(step, merged.value_or(Outcome()), can_confirm);
   if (!for_now) return accept(monitor, step, merged);
   deferred_ = merged;
   return {*for_now};

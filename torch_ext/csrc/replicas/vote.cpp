@@ -221,6 +221,8 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
       find(Kind::kRounding, groups,
            those_of(keys, [&](const auto& key) { return own.contains(key); }));
     if (!are_most(donors)) taken = those_of(taken, is_far);
+    out.is_broad |= std::ranges::any_of(taken, is_far) && taken.size() > 1 &&
+                    2 * taken.size() >= replica.rows.size();
     if (!taken.empty() || is_ruined(replica)) repairs.emplace_back(rank, std::move(taken));
   }
   if (!repairs.empty()) out.repairs.emplace_back(first_of(listed, kDonors), std::move(repairs));

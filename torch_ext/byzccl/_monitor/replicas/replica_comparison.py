@@ -238,9 +238,9 @@ class ReplicaComparison(Inspection):
         return {name: value for name, value in vars(out).items() if value}
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
-        out, count = Outcome(**merged), len(self._reported.get(step, ()))
+        out = Outcome(**merged)
         if self._is_final is None and (
-            for_now := self.confirmation.defer(step, out, out.is_in_pass, count)
+            for_now := self.confirmation.defer(step, out, out.is_in_pass)
         ):
             self._deferred = out
             self._reported = {k: each for k, each in self._reported.items() if k >= step}

@@ -69,6 +69,8 @@ class Outcome:
     """Whether the parameters were read in a forward pass, and can be read after an update."""
     has_bypass: bool = False
     """Whether some rank has made an update without a reduction."""
+    is_broad: bool = False
+    """Whether a damaged replica is to get several parameters, and at least half of its own."""
 
 
 def groups_of(values: Mapping[int, Hashable]) -> list[list[int]]:
@@ -101,7 +103,8 @@ class Vote:
     def judge(self, reports: Mapping[int, Report], faulty: Collection[int], out: Outcome) -> None:
         """Adds the result for one group of replicas to `out`. The `faulty` ranks have no vote."""
         found = self._core.judge(dict(reports), set(faulty), out.unequal)
-        findings, repairs, out.unequal, split, own_state = found
+        findings, repairs, out.unequal, split, own_state, is_broad = found
+        out.is_broad |= is_broad
         out.findings += findings
         out.repairs += repairs
         out.split = sorted(split.union(out.split))
