@@ -131,10 +131,11 @@ class Reader {
     const int own = launch.local_size.value_or(1);
     if (launch.launcher == Launcher::kSlurm)  // Slurm joins equal counts, as in "8(x4)".
       return text_("SLURM_STEP_TASKS_PER_NODE").contains(',') ? 1 : own;
+    if (own == launch.size) return own;
+    // Without their number, a rank cannot tell whether the other nodes are as large as its own.
     std::optional<int> nodes = number("OMPI_MCA_orte_num_nodes", 1);
-    if (!nodes && own != launch.size) nodes = number("SLURM_JOB_NUM_NODES", 1);
-    const int full_nodes = launch.size / own;
-    return launch.size % own == 0 && nodes.value_or(full_nodes) == full_nodes ? own : 1;
+    if (!nodes) nodes = number("SLURM_JOB_NUM_NODES", 1);
+    return launch.size % own == 0 && nodes == launch.size / own ? own : 1;
   }
 
   std::optional<int> node_index(int global_rank) const {

@@ -67,7 +67,8 @@ Launch read_launch(const std::map<std::string, std::string>& variables, bool has
 std::string slurm_node_name();
 
 /// Returns LOCAL_WORLD_SIZE, or else the number of processes that srun or mpirun has started on
-/// each node. It is 1 if that number is unknown or invalid, or if the nodes are known to differ.
+/// each node. It is 1 if that number is unknown or invalid, or if it is not the average of a known
+/// number of nodes.
 int launched_ranks_per_node();
 
 /// Returns the number of this node if LOCAL_WORLD_SIZE is set: GROUP_RANK, or else what follows

@@ -157,7 +157,8 @@ TEST_CASE("all ranks get the same size of a node") {
   };
   for (const std::string& text : {kSrunRank3, kOpenMpiRank0, kOpenMpiRank3, kMpichRank3, kTorchrun})
     CHECK(size(text) == 2);
-  CHECK(size(kMpirun) == 4);
+  CHECK(size(kMpirun + "OMPI_MCA_orte_num_nodes=2") == 4);
+  CHECK(size(kMpirun + "OMPI_COMM_WORLD_LOCAL_SIZE=8") == 8);
   CHECK(size("LOCAL_WORLD_SIZE=8") == 8);
   for (const char* const unknown : {"", "LOCAL_WORLD_SIZE=x", "WORLD_SIZE=8"})
     CHECK(size(unknown) == 1);
@@ -168,6 +169,7 @@ TEST_CASE("all ranks get the same size of a node") {
     CHECK(size(concat(kOpenMpiRank0, "OMPI_COMM_WORLD_SIZE=6 OMPI_COMM_WORLD_LOCAL_SIZE=", own)) ==
           1);
     CHECK(size(concat(kMpichRank3, "PMI_SIZE=6 MPI_LOCALNRANKS=", own)) == 1);
+    CHECK(size(concat("PMI_RANK=0 PMI_SIZE=6 MPI_LOCALRANKID=0 MPI_LOCALNRANKS=", own)) == 1);
   }
 }
 
