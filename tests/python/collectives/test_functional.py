@@ -47,6 +47,19 @@ def test_the_result_is_new(rank):
         functional.all_reduce(x.int(), "median")
 
 
+@on_ranks(2)
+def test_the_operands_may_change_before_the_wait(rank):
+    rule, name = "centered_clipping(tau=1)", dist.group.WORLD.group_name
+    x, previous = vector(rank), torch.ones(12)
+    wanted = torch.ops.byzccl.all_reduce(x, rule, name, previous)
+    if rank == 1:
+        await_events("changed")
+    begun = torch.ops.byzccl.all_reduce(x, rule, name, previous, async_op=True)
+    x.zero_(), previous.zero_()
+    mark("changed")
+    assert torch.equal(torch.ops._c10d_functional.wait_tensor(begun), wanted)
+
+
 @on_ranks(4)
 def test_groups_by_object_and_by_name(rank):
     low, high = dist.new_group([0, 1]), dist.new_group([2, 3])

@@ -66,6 +66,20 @@ def test_a_function_that_fails_is_reported(mistake):
         byzccl.aggregate(vectors(), "own_mistaken(f=1)")
 
 
+@pytest.mark.parametrize("mode", [contextlib.nullcontext, torch.no_grad, torch.inference_mode])
+def test_the_function_may_use_autograd(mode):
+    @byzccl.register_rule("own_learnt")
+    def learnt(distances, f):
+        weights = torch.ones(len(distances), dtype=torch.float64, requires_grad=True)
+        (weights @ distances).sum().backward()
+        return weights.grad == weights.grad.min()
+
+    x = vectors()
+    central = torch.cdist(x, x).square().sum(1).argmin()
+    with mode():
+        assert torch.equal(byzccl.aggregate(x, "own_learnt(f=1)"), x[central])
+
+
 def test_ctrl_c_in_the_function_interrupts_the_program(request):
     # A shell's background job inherits an ignored SIGINT.
     inherited = signal.signal(signal.SIGINT, signal.default_int_handler)

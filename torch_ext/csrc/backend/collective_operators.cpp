@@ -145,8 +145,13 @@ void all_reduce_kernel(const CollectiveArguments& given, ::torch::jit::Stack& re
   const DirectCall call(group_named(given.group), given.keywords, given.tensor.device());
   const at::Tensor result = copy_for_result(call, given);
   if (call.is_connected()) {
+    std::optional<at::Tensor> previous = given.previous;
+    if (previous && given.is_async) {  // A graph may write to it before it waits.
+      previous = prepare_operand(call, *previous,
+                                 [&] { return previous->clone(at::MemoryFormat::Contiguous); });
+    }
     run_collective(call, given, result,
-                   [&] { return call.all_reduce(result, given.rule, given.previous); });
+                   [&] { return call.all_reduce(result, given.rule, previous); });
   }
   results.emplace_back(result);
 }

@@ -2,6 +2,9 @@
 #include "torch_ext/csrc/bindings/register_rule.hpp"
 
 #include <ATen/ops/empty.h>
+#include <c10/core/InferenceMode.h>
+#include <c10/core/impl/LocalDispatchKeySet.h>
+
 #include <algorithm>
 #include <atomic>
 #include <byzccl/error.hpp>
@@ -43,6 +46,9 @@ class RunningRule {
 std::vector<double> call_rule(py::handle function, const DistanceMatrix& distances, int f) {
   const RunningRule running;
   const py::gil_scoped_acquire gil;
+  // The function gets the state of a new thread, also within an operator, which excludes autograd.
+  const c10::InferenceMode inference(false);
+  const c10::impl::ForceDispatchKeyGuard keys(c10::default_included_set, c10::default_excluded_set);
   try {
     const at::Tensor tensor = at::empty({distances.n, distances.n}, at::kDouble);
     std::ranges::copy(distances.values, tensor.mutable_data_ptr<double>());
