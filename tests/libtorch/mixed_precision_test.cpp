@@ -141,6 +141,41 @@ TEST_CASE("step() clips the true gradient") {
   }
 }
 
+TEST_CASE("a tied weight is clipped once") {
+  for (const Rank& rank : on_ranks([](Rank& own) {
+         const auto tied = own.model->ptr<nn::LinearImpl>(0);
+         own.model = nn::Sequential(tied, tied, own.model->ptr<nn::LinearImpl>(2));
+         own.start({.mixed_precision = {.clip_norm = 0.01}});
+         const std::vector<at::Tensor> all = own.model->parameters();
+         optim::SGD optimizer(all, 1);
+         take_step(own, optimizer, 1);
+         double squares = 0;
+         for (std::size_t i = 2; i < all.size(); ++i)
+           squares += all[i].grad().square().sum().item<double>();
+         own.seen = {std::sqrt(squares)};
+       })) {
+    CHECK(std::abs(rank.seen.at(0) - 0.01) < 1e-6);
+  }
+}
+
+TEST_CASE("a gradient that is not reduced does not change how the others are clipped") {
+  const double factor = GENERATE(10.0, INFINITY);
+  const auto ranks = on_ranks([&](Rank& rank) {
+    RobustDataParallel& replica = rank.start({.mixed_precision = {.clip_norm = 0.01}});
+    const at::Tensor outside = at::ones({}).requires_grad_();
+    std::vector<at::Tensor> all = rank.model->parameters();
+    all.push_back(outside);
+    optim::SGD optimizer(all, 1);
+    const at::Tensor before = rank.weights();
+    replica.backward(rank.loss(0) + outside * (rank.number == 1 ? factor : 1));
+    replica.step(optimizer);
+    rank.seen = {(rank.weights() - before).norm().item<double>(), outside.item<double>()};
+  });
+  check_alike(ranks);
+  CHECK(std::abs(ranks[1].seen.at(0) - 0.01) < 1e-6);
+  CHECK(std::abs(ranks[1].seen.at(1) - (std::isinf(factor) ? 1 : 0.99)) < 1e-6);
+}
+
 TEST_CASE("a rank that has skipped an update alone gets the model and the scale of the others") {
   const auto ranks = on_ranks([](Rank& rank) {
     RobustDataParallel& replica = rank.start(in_float16(1024));

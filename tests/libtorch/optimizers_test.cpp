@@ -180,6 +180,64 @@ TEST_CASE("check_model() finds NaN in the state of a program's own optimizer") {
   }
 }
 
+TEST_CASE("check_model() fails on all ranks until an update has taken a repaired count") {
+  const bool is_count = GENERATE(true, false);
+  const auto ranks = on_ranks([&](Rank& rank) {
+    RobustDataParallel& replica = rank.start();
+    const at::Tensor first = rank.model->parameters()[0];
+    optim::Adam optimizer(rank.model->parameters());
+    train(rank, 7, {&optimizer});
+    auto& state =
+        dynamic_cast<optim::AdamParamState&>(*optimizer.state().at(first.unsafeGetTensorImpl()));
+    if (rank.number == 1 && is_count) state.step() ^= 1024;
+    if (rank.number == 1 && !is_count) first.data()[0][0].add_(0.1);
+    for (int turn = 0; turn < 2; ++turn) {
+      train(rank, 1, {&optimizer});
+      rank.seen.push_back(static_cast<double>(replica.check_model()));
+    }
+    rank.seen.push_back(static_cast<double>(state.step()));
+  });
+  check_alike(ranks);
+  for (const Rank& rank : ranks) CHECK(rank.seen == std::vector<double>{is_count ? 0. : 1, 1, 9});
+}
+
+TEST_CASE("check_model() does not vouch for a repair beside numbers that it has not read") {
+  for (const Rank& rank : on_ranks([](Rank& own) {
+         RobustDataParallel& replica = own.start();
+         WithSave optimizer(own.model->parameters());
+         train(own, 8, {&optimizer});
+         if (own.number == 1) optimizer.count(0) += 5;
+         train(own, 1, {&optimizer});
+         own.seen = {static_cast<double>(replica.check_model())};
+       })) {
+    CHECK(rank.seen == std::vector<double>{0});
+  }
+}
+
+TEST_CASE("an optimizer may keep an infinite bound beside a scalar parameter") {
+  struct WithBound : WithSave {
+    using WithSave::WithSave;
+    void save(OutputArchive& archive) const override {
+      WithSave::save(archive);
+      archive.write("bound", bound, /*is_buffer=*/true);
+    }
+    at::Tensor bound = at::full({}, INFINITY);
+  };
+  const auto ranks = on_ranks([](Rank& rank) {
+    WithBound optimizer(rank.model->parameters());
+    const at::Tensor temperature = rank.model->register_parameter("temperature", at::ones({}));
+    RobustDataParallel& replica = rank.start();
+    for (int step = 0; step < 13; ++step) {
+      rank.model->zero_grad();
+      replica.backward(rank.loss(step) * temperature);
+      replica.step(optimizer);
+    }
+  });
+  check_alike(ranks);
+  CHECK(ranks[0].codes.empty());
+  CHECK(ranks[0].clean == 10);
+}
+
 TEST_CASE("a state that cannot be read gives one warning, and makes no step clean") {
   const auto ranks = on_ranks([](Rank& rank) {
     rank.start();

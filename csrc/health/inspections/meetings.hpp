@@ -53,8 +53,11 @@ class Meetings {
   std::expected<std::string, NoResult> gather(const Member& member, const std::string& topic,
                                               const std::string& own, const Merge& merge,
                                               Clock::duration timeout);
-  /// Returns the merged reports. The ranks send their details only if the merge asks for some. The
-  /// lowest rank returns last, because the store may end with its process.
+  /// Follows a gather() after which the job may end. The lowest rank returns last, because the
+  /// store may end with its process.
+  void leave(const Member& member, const std::string& topic) const;
+  /// Returns the merged reports, after a leave(). The ranks send their details only if the merge
+  /// asks for some.
   Inspected inspect(const Member& member, const std::string& topic, const Inspections& inspections,
                     std::int64_t step, Clock::duration timeout);
   /// Compares the replicas again whose differences wait for an update, and ends their check. If a
@@ -65,7 +68,6 @@ class Meetings {
  private:
   std::string await_result(const Member& member, const std::vector<int>& ranks, StoreGather& posts,
                            const Merge& merge, Clock::duration timeout);
-  void leave(const Member& member, const std::string& topic) const;
 
   recovery::KeyStore* store_;
   Increment increment_;

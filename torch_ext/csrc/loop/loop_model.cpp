@@ -104,8 +104,11 @@ replicas::HeldParameters LoopModel::held() {
         add_state(all[places.at(key)].state, each.state);  // or another replica's
     }
   }
-  for (KnownOptimizer& optimizer : optimizers_)
-    add_state(all.front().state, optimizer.handles.common());
+  // Only beside a larger parameter may a single number be a bound, which can be infinite.
+  const auto can_hold = [](const auto& x) { return x.is_compared && x.parameter.numel() > 1; };
+  const auto found = std::ranges::find_if(all, can_hold);
+  replicas::HeldParameter& holder = found == all.end() ? all.front() : *found;
+  for (KnownOptimizer& optimizer : optimizers_) add_state(holder.state, optimizer.handles.common());
   std::vector<at::Tensor> outside;
   for (std::size_t i = of_module; i < all.size(); ++i) outside.push_back(all[i].parameter);
   const std::vector<at::Tensor> replicated = unstepped(reducer_.replicated());
@@ -206,22 +209,23 @@ bool LoopModel::is_idle(const KnownOptimizer& optimizer) const {
   return calls_ - optimizer.last_call > kMostIdleCalls + std::ssize(optimizers_);
 }
 
-std::vector<std::string> LoopModel::unreduced(const ::torch::optim::Optimizer& optimizer) const {
-  std::vector<std::string> names;
+NamedTensors LoopModel::unreduced(const ::torch::optim::Optimizer& optimizer) const {
+  NamedTensors named;
   std::vector<at::Tensor> outside;
   for (std::size_t group = 0; group < optimizer.param_groups().size(); ++group) {
     const std::vector<at::Tensor>& tensors = optimizer.param_groups()[group].params();
     for (std::size_t place = 0; place < tensors.size(); ++place) {
       if (!is_unreduced(tensors[place]) || !tensors[place].grad().defined()) continue;
-      names.push_back(name_in_optimizer(group, place));
+      named.emplace_back(name_in_optimizer(group, place), tensors[place]);
       outside.push_back(tensors[place]);
     }
   }
   if (outside.empty()) return {};
   const std::vector<at::Tensor> reduced = unstepped(reducer_.managed(), &optimizer);
-  for (const std::size_t index : replicas::find_copies(outside, reduced)) names[index].clear();
-  std::erase(names, "");
-  return names;
+  for (const std::size_t index : replicas::find_copies(outside, reduced))
+    named[index].first.clear();
+  std::erase_if(named, [](const auto& each) { return each.first.empty(); });
+  return named;
 }
 
 }  // namespace byzccl::torch

@@ -48,9 +48,9 @@ class LoopModel {
   bool has_any(bool (OptimizerHandles::*property)() const) const;
   /// Returns why the state of an optimizer cannot be read, if one in use is like that.
   std::optional<std::string> obstacle() const;
-  /// Returns the names of the optimizer's parameters that have a gradient, belong to no replica,
-  /// and are no copies of this one's.
-  std::vector<std::string> unreduced(const ::torch::optim::Optimizer& optimizer) const;
+  /// Returns the optimizer's parameters that have a gradient, belong to no replica, and are no
+  /// copies of this one's.
+  NamedTensors unreduced(const ::torch::optim::Optimizer& optimizer) const;
   bool has_optimizer() const { return !optimizers_.empty(); }
   /// Call it when a checkpoint was loaded, because the optimizers may then have other tensors.
   void forget_optimizers();

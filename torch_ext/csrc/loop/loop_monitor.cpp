@@ -5,6 +5,7 @@
 
 #include <c10/util/ScopeExit.h>
 #include <c10/util/Type.h>
+#include <c10/util/flat_hash_map.h>
 #include <torch/optim/optimizer.h>
 
 #include <algorithm>
@@ -13,6 +14,7 @@
 #include <cstdlib>
 #include <limits>
 #include <numeric>
+#include <ranges>
 #include <typeinfo>
 #include <utility>
 
@@ -388,7 +390,7 @@ bool LoopMonitor::step(::torch::optim::Optimizer& optimizer) {
   const auto is_reduced = [this](const at::Tensor& each) { return replica_.reducer.has(each); };
   const bool skips = replica_.precision.skips(parameters, is_reduced);
   if (!skips) {
-    replica_.precision.clip(parameters);
+    clip(optimizer, parameters);
     updates_.guard(parameters, steps());
   }
   updates_.end_update(steps(), skips);
@@ -410,7 +412,7 @@ at::Tensor LoopMonitor::step(::torch::optim::Optimizer& optimizer,
   bool is_repeated = false;
   at::Tensor loss = optimizer.step([&] {
     at::Tensor own = closure();
-    replica_.precision.clip(parameters);
+    clip(optimizer, parameters);
     updates_.guard(parameters, steps(), std::exchange(is_repeated, true));
     return own;
   });
@@ -424,9 +426,29 @@ std::vector<at::Tensor> LoopMonitor::before_update(::torch::optim::Optimizer& op
   note_optimizer(optimizer);
   model_.before_update(optimizer);
   std::vector<at::Tensor> parameters;
-  for (const auto& group : optimizer.param_groups())
-    parameters.insert(parameters.end(), group.params().begin(), group.params().end());
+  ska::flat_hash_set<const void*> seen;  // Module::parameters() repeats a tied weight.
+  for (const auto& group : optimizer.param_groups()) {
+    seen.reserve(seen.size() + group.params().size());
+    for (const at::Tensor& each : group.params()) {
+      if (seen.insert(each.unsafeGetTensorImpl()).second) parameters.push_back(each);
+    }
+  }
   return parameters;
+}
+
+/// An unreduced gradient differs between the ranks, so it must not change the others' factor.
+void LoopMonitor::clip(const ::torch::optim::Optimizer& optimizer,
+                       const std::vector<at::Tensor>& parameters) const {
+  if (!replica_.precision.clips()) return;
+  if (!has_warned_of_unreduced_) return replica_.precision.clip(parameters);
+  ska::flat_hash_set<const void*> unreduced;
+  for (const auto& [name, each] : model_.unreduced(optimizer))
+    unreduced.insert(each.unsafeGetTensorImpl());
+  std::vector<at::Tensor> common, own;
+  for (const at::Tensor& each : parameters)
+    (unreduced.count(each.unsafeGetTensorImpl()) > 0 ? own : common).push_back(each);
+  replica_.precision.clip(common);
+  replica_.precision.clip(own);
 }
 
 void LoopMonitor::after_update(::torch::optim::Optimizer& optimizer, bool has_closure,
@@ -459,7 +481,7 @@ void LoopMonitor::note_optimizer(::torch::optim::Optimizer& optimizer) {
     }
   }
   if (has_warned_of_unreduced_ || replica_.communicator.size() == 1) return;
-  std::vector<std::string> names = model_.unreduced(optimizer);
+  auto names = std::ranges::to<std::vector>(model_.unreduced(optimizer) | std::views::keys);
   if (names.empty()) return;
   has_warned_of_unreduced_ = true;
   const std::string more =

@@ -111,8 +111,10 @@ class LoopMonitor final : private health::Host {
   void act();
   void handle_faulty_devices();
   void note_capture();
-  /// Returns the optimizer's parameters.
+  /// Returns the optimizer's parameters, each once.
   std::vector<at::Tensor> before_update(::torch::optim::Optimizer& optimizer);
+  void clip(const ::torch::optim::Optimizer& optimizer,
+            const std::vector<at::Tensor>& parameters) const;
   void after_update(::torch::optim::Optimizer& optimizer, bool has_closure, bool has_stepped);
   void note_optimizer(::torch::optim::Optimizer& optimizer);
 

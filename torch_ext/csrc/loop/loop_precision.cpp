@@ -180,7 +180,6 @@ bool LoopPrecision::skips(const std::vector<at::Tensor>& parameters,
 
 /// The formula is that of torch.nn.utils.clip_grad_norm_(). LibTorch's own waits for the device.
 void LoopPrecision::clip(const std::vector<at::Tensor>& parameters) const {
-  if (!options_.clip_norm) return;
   const std::vector<at::Tensor> gradients = gradients_of(parameters);
   if (gradients.empty()) return;
   const at::Tensor norm = at::linalg_vector_norm(at::stack(at::_foreach_norm(gradients)));

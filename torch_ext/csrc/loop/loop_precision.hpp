@@ -44,7 +44,8 @@ class LoopPrecision {
   /// @param counts  whether the gradient of a parameter takes part in that decision
   bool skips(const std::vector<at::Tensor>& parameters,
              const std::function<bool(const at::Tensor&)>& counts);
-  /// It waits for no device.
+  bool clips() const { return options_.clip_norm.has_value(); }
+  /// Call it only if it clips(). It waits for no device.
   void clip(const std::vector<at::Tensor>& parameters) const;
 
   /// The scale as a tensor on the CPU, which a repair may overwrite. It is undefined unless

@@ -37,14 +37,18 @@ bool have_same_bytes(const at::Tensor& one, const at::Tensor& other) {
          bytes(one).equal(bytes(other));
 }
 
+bool is_overwritten(const OptimizerHandles::Value& value) {
+  if (value.seen_tensor.defined()) return !have_same_bytes(value.tensor, value.seen_tensor);
+  return value.number != value.seen_number;
+}
+
 /// Returns what a repair has made of the optimizer's `present` value, if it has changed that.
 std::optional<c10::IValue> repaired(const OptimizerHandles::Value& value,
                                     const c10::IValue& present) {
+  if (!is_overwritten(value) || present.isTensor() != value.tensor.defined()) return std::nullopt;
   if (present.isTensor()) {
-    const at::Tensor& seen = value.seen_tensor;
-    const bool is_changed = seen.defined() && !have_same_bytes(value.tensor, seen);
-    if (is_changed && have_same_bytes(present.toTensor(), seen)) return value.tensor;
-  } else if (value.number != value.seen_number && bits_of(present) == value.seen_number) {
+    if (have_same_bytes(present.toTensor(), value.seen_tensor)) return value.tensor;
+  } else if (bits_of(present) == value.seen_number) {
     return present.isInt() ? c10::IValue(value.number) : std::bit_cast<double>(value.number);
   }
   return std::nullopt;
@@ -75,6 +79,12 @@ bool OptimizerHandles::has_copies() const {
   return has_any([](const Value& x) { return x.seen_tensor.defined() && x.tensor.numel() > 1; });
 }
 
+bool OptimizerHandles::awaits_write_back() const {
+  return is_repaired_ && has_any([this](const Value& x) {
+           return !is_shared_memory(x) && (!is_current_ || is_overwritten(x));
+         });
+}
+
 std::vector<OptimizerHandles::Value>& OptimizerHandles::state_at(
     std::optional<std::size_t> parameter) {
   return parameter ? parameters_.at(*parameter).state : common_;
@@ -84,11 +94,13 @@ void OptimizerHandles::update(Optimizer& optimizer, bool is_needed, bool has_ste
   is_repaired_ = false;
   is_needed |= update_parameters(optimizer);
   is_needed |= std::exchange(states_, optimizer.state().size()) != optimizer.state().size();
-  if (is_known(optimizer)) return update_known(optimizer);
+  is_current_ = is_known(optimizer);
+  if (is_current_) return update_known(optimizer);
   if (parameters_.empty() || is_capturing(parameters_.front().tensor.device())) return;
   if (!has_stepped_ && !has_stepped) return;
   is_needed |= !std::exchange(has_stepped_, true);
-  if (is_needed || has_stale_tensor()) update_serialized(optimizer);
+  is_current_ = is_needed || has_stale_tensor();
+  if (is_current_) update_serialized(optimizer);
 }
 
 bool OptimizerHandles::update_parameters(const Optimizer& optimizer) {

@@ -53,7 +53,8 @@ class OptimizerHandles {
   bool has_stale_tensor() const;
   /// Whether its save() gives copies of more than single numbers. They are current only in a check.
   bool has_copies() const;
-  bool awaits_write_back() const { return is_repaired_ && has_copies(); }
+  /// Whether the optimizer may still hold damage that a repair has not reached.
+  bool awaits_write_back() const;
 
   /// Takes the present state. For torch's own optimizers, that only compares pointers. Any other
   /// must serialize its state, which it does only if it has replaced a tensor, or `is_needed`.
@@ -79,6 +80,7 @@ class OptimizerHandles {
   std::optional<std::string> obstacle_;
   bool has_stepped_ = false;
   bool is_repaired_ = false;
+  bool is_current_ = true;  // whether the last update() has made new copies
 };
 
 }  // namespace byzccl::torch

@@ -20,14 +20,15 @@ constexpr std::chrono::seconds kClosingTime{2};
 /// The time in which the ranks that have all begun to close read their tensors.
 constexpr std::chrono::seconds kSearchTime{60};
 
+std::string greatest(const health::TextsByRank& posts) {
+  return std::string(std::ranges::max(posts | std::views::values));
+}
+
 /// Takes in all checks before the step, and returns whether none is missing.
 Answer await_results(const ModelCheck& call, const std::string& purpose, Clock::duration timeout) {
   if (!call.results) return true;
   if (!call.results->knows_ranks) return false;
   const auto text_of = [](Outstanding value) { return std::to_string(std::to_underlying(value)); };
-  const auto greatest = [](const health::TextsByRank& posts) {
-    return std::string(std::ranges::max(posts | std::views::values));
-  };
   const std::string topic = call.meetings.topic(call.occasion, "results/" + purpose);
   for (int turn = 0;; ++turn) {  // The verifier limits the turns.
     const auto all = call.meetings.gather(call.member, concat(topic, "/", turn),
@@ -63,6 +64,17 @@ Answer inspect_now(const ModelCheck& call, Clock::duration timeout, bool is_fina
     has_passed = inspections.judge(call.step, merged, /*is_extra=*/true);
   });
   return has_passed;
+}
+
+/// Returns whether the repairs of all ranks have taken effect.
+Answer are_repairs_complete(const ModelCheck& call, Clock::duration timeout) {
+  if (!call.awaits_update || !call.repairs()) return true;
+  const std::string topic = call.meetings.topic(call.occasion, "repairs");
+  const std::string own = call.awaits_update() ? "1" : "0";
+  const auto any = call.meetings.gather(call.member, topic, own, greatest, timeout);
+  if (!any) return std::unexpected(any.error());
+  call.meetings.leave(call.member, topic);
+  return *any == "0";
 }
 
 bool is_model_ruined(const ModelCheck& call) {
@@ -116,9 +128,10 @@ Answer ModelCheck::check(Clock::duration timeout, bool has_steps) const {
     repair();
     has_passed = inspect_now(*this, timeout, /*is_final=*/true);
   });
+  if (has_passed == true) unverified([&] { has_passed = are_repairs_complete(*this, timeout); });
   if (!has_passed.has_value()) return has_passed;
-  const bool is_sound = *has_passed && !awaits_update() &&
-                        monitor.record().causes(health::OnFault::kThrowIfDamaged).empty();
+  const bool is_sound =
+      *has_passed && monitor.record().causes(health::OnFault::kThrowIfDamaged).empty();
   if (*is_judged) monitor.checks().note_judged(step, is_sound && sees_all());
   return is_sound;
 }

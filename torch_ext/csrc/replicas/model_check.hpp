@@ -55,8 +55,9 @@ struct ModelCheck {
   /// Runs a comparison of replicas that needs no confirmation, and leaves the periodic ones alone.
   /// If it `is_final`, a damaged replica has no further chance of a repair.
   std::function<void(bool is_final, const Work& work)> out_of_turn = nullptr;
-  /// Returns whether a repair takes full effect only with the next update.
-  std::function<bool()> awaits_update = [] { return false; };
+  /// Returns whether a repair of this rank takes full effect only with the next update. It is null
+  /// on all ranks if none can.
+  std::function<bool()> awaits_update = nullptr;
   /// Returns whether the inspections can read all that a checkpoint would hold.
   std::function<bool()> sees_all = [] { return true; };
 
