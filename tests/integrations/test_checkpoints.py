@@ -59,6 +59,10 @@ def trainer_of(folder, steps, events, **arguments):
             if act := events.pop(state.global_step, None):
                 act(model.layer.weight, args.process_index)
 
+        def on_save(self, args, state, control, **event):
+            # list_checkpoints() dates a folder by its last file, which must precede the next check.
+            trainer.accelerator.wait_for_everyone()
+
     trainer.add_callback(Events())
     return trainer
 
@@ -125,6 +129,7 @@ def with_accelerate(folder, steps, events, resume=None):
             act(net.weight, accelerator.process_index)
         if step % 2 == 0:
             accelerator.save_state()
+            accelerator.wait_for_everyone()  # as in trainer_of()
     accelerator.end_training()
     return first
 
