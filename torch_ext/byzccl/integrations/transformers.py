@@ -38,7 +38,7 @@ with needs("transformers"):
 
 _STATE = "trainer_state.json"
 _WHOLE = f"checkpoint-*[0-9]/{_STATE}"
-"""The Trainer writes this file last, so it stands for a checkpoint whose save has ended."""
+"""Rank 0 writes this file last, so it marks a checkpoint whose model has been saved."""
 
 
 class _ReplicatedParameters:
