@@ -43,14 +43,16 @@ void Executor::poll() const {
 
 void Executor::stop() noexcept {
   bool pending = false;
+  std::string when = "while an exchange was under way";
   {
     std::unique_lock lock(mutex_);
     if (std::uncaught_exceptions() == 0) idle_.wait(lock, [&] { return promised_ == 0; });
     pending = open_ || busy_ || unfinished_ > 0;
+    if (!refusal_.empty()) when = "after it had refused a call: " + refusal_;
     stopping_ = true;
     changed_.notify_all();
   }
-  if (pending) failure_.give_up("its communicator was destroyed while an exchange was under way");
+  if (pending) failure_.give_up("its communicator was destroyed " + when);
   failure_watch_.stop();
   if (!thread_.joinable()) return;
   thread_.join();
@@ -63,6 +65,7 @@ bool Executor::accept(const Task& task) {
   if (!finished_) {
     ++unfinished_;
     if (task.last() && task.refusal.empty()) promised_ = unfinished_;
+    if (!task.refusal.empty()) refusal_ = task.refusal;
     return true;
   }
   fail(*task.request, std::make_exception_ptr(TransportError("the communicator was destroyed")));
@@ -78,7 +81,8 @@ void Executor::run_as_busy(std::unique_lock<std::mutex>& lock, Task task) {
   busy_ = false;
   const bool has_kept_promises = promised_ == 1;
   if (promised_ > 0) --promised_;
-  if (--unfinished_ == 0 || has_kept_promises) idle_.notify_all();
+  if (--unfinished_ == 0) refusal_.clear();
+  if (unfinished_ == 0 || has_kept_promises) idle_.notify_all();
   lock.unlock();
   // The outcome is set only after busy_ is cleared: the caller may then destroy the communicator,
   // which must find nothing pending.

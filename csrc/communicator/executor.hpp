@@ -13,6 +13,7 @@
 #include <mutex>
 #include <optional>
 #include <span>
+#include <string>
 #include <string_view>
 
 #include "csrc/communicator/call_agreement.hpp"
@@ -147,7 +148,9 @@ class Executor {
   const std::shared_ptr<const InFlight> lifetime_;  // It fails with the communicator, for poll().
   std::atomic<CUstream_st*> stream_{nullptr};
   std::atomic<std::int64_t> opened_{0};  // the number of exchanges that were opened
-  bool open_ = false;                    // The mutex guards it.
+  // The mutex guards these.
+  bool open_ = false;
+  std::string refusal_;  // the reason of the latest refusal, until all tasks have run
 };
 
 std::shared_ptr<Executor> make_queued_executor(std::shared_ptr<Transport> transport,

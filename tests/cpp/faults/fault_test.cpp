@@ -253,7 +253,9 @@ TEST_CASE("a destructor waits for nobody during an exception, or for a refusal")
   }
   const std::string message =
       test::message_of<TransportError>([&] { late.all_reduce(&x, 1, Rule::parse("mean")).wait(); });
-  CHECK(message.starts_with("rank 0 gave up: its communicator was destroyed"));
+  const std::string when =
+      throws ? "while an exchange was under way" : "after it had refused a call: a mistake";
+  CHECK(message.starts_with("rank 0 gave up: its communicator was destroyed " + when));
 }
 
 TEST_CASE("messages have the ranks of the job, and suspects those of the group") {

@@ -271,6 +271,8 @@ def test_reduce_scatter_gives_each_rank_its_rows(rank: int) -> None:
     assert torch.vmap(step)(torch.empty(0, 12)).shape == (0, 2, 2)
     with pytest.raises(ValueError, match="must be a multiple of the 3 ranks, got 11"):
         functional.reduce_scatter(vector(rank, 11 if rank == 1 else 12), "median")
+    # A refusal waits for nobody, so this call also keeps rank 1 until the others have heard it.
+    assert torch.equal(step(vector(rank)), wanted)
 
 
 @torch.library.custom_op("byzccl_test::signal", mutates_args=())
