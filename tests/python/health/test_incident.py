@@ -28,6 +28,16 @@ from views import entries_of, top
 STEPS, FIRST_BAD_STEP = 40, 13
 GUIDE = ROOT / "docs/guide/operations.md"
 
+# torchrun's store looks up the name of each rank that connects. A rank that is forked meanwhile
+# inherits the resolver's lock and hangs, so none connects before all are forked.
+AWAIT_FORKS = """
+import os, ranks
+
+forked = f"attempt {os.environ['TORCHELASTIC_RESTART_COUNT']} has forked "
+ranks.mark(forked + os.environ["RANK"])
+ranks.await_events(*(forked + str(rank) for rank in range(int(os.environ["WORLD_SIZE"]))))
+"""
+
 ON_A_CLUSTER = f"""
 import itertools, os, runpy
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -69,7 +79,7 @@ with DefectiveCollectives(0, "all_gather", kind="nan") as link:
 def submit(folder, nodes, flags, program=ON_A_CLUSTER, restarts=False):
     """Returns the ranks' exit code. torchrun forks them, which spares each the import of torch."""
     folder.mkdir(exist_ok=True)
-    (script := folder / "job.py").write_text(program)
+    (script := folder / "job.py").write_text(AWAIT_FORKS + program)
     launch = f"--nproc-per-node={len(nodes)} --start-method=fork "
     job = f"--cpu --steps={STEPS} --verify-every=10 --save-every=5 --keep={STEPS} {flags}"
     environment = {"NODES": " ".join(nodes)}
