@@ -150,6 +150,10 @@ class Optimizers:
         """Returns those that have updated the model, in the order of their first steps."""
         return list(self._stepped)
 
+    def __contains__(self, optimizer: Optimizer) -> bool:
+        """Returns whether all() has it. A job may call step() of one for each parameter."""
+        return optimizer in self._stepped
+
     def parameters(self) -> list[tuple[str, Optimizer, torch.Tensor]]:
         """Returns those of all() with their names, which are distinct."""
         found, seen = [], Counter[str]()
@@ -244,6 +248,9 @@ class ModelOptimizers(Optimizers, Listener):
 
     def all(self) -> list[Optimizer]:
         return [each for each, is_own in self._stepped.items() if is_own == self._has_own]
+
+    def __contains__(self, optimizer: Optimizer) -> bool:
+        return self._stepped.get(optimizer) == self._has_own
 
     def resume(self, updates: int | None) -> None:
         """Continues from that many optimizer steps, or from an unknown number."""

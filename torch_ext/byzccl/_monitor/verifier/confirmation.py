@@ -67,7 +67,7 @@ class Confirmation(Source, Listener):
     def after_call(self, optimizer: Optimizer) -> None:
         if not self._is_armed or self._owner() is None or not self._job.is_watched:
             return
-        if not self._waiting() or optimizer not in self._job.optimizers.all() or is_capturing():
+        if not self._waiting() or optimizer not in self._job.optimizers or is_capturing():
             return
         if is_in_backward():
             self._steps_in_backward = True

@@ -153,7 +153,7 @@ class OtherGroups(Source, Listener):
 
     def before_call(self, optimizer: Optimizer) -> None:
         """Stops the job here, because a stage waits for its input before its forward pass."""
-        if self._owner() is None or is_in_backward() or optimizer not in self._job.optimizers.all():
+        if self._owner() is None or is_in_backward() or optimizer not in self._job.optimizers:
             return
         job, self._sees_updates = self._job, True
         if self._progress and job.is_watched and not (job.is_replayed or job.voters.may_join()):
