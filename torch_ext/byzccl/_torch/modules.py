@@ -37,6 +37,11 @@ def trainable_ids(roots: Iterable[torch.nn.Module]) -> set[int]:
     return found
 
 
+def own_buffers(module: torch.nn.Module) -> Iterable[tuple[str, torch.Tensor | None]]:
+    """This runs in every pass, and named_buffers() and getattr() are several times slower."""
+    return module._buffers.items()
+
+
 def replace_buffers(root: torch.nn.Module, buffers: Mapping[str, torch.Tensor]) -> None:
     if not buffers:
         return

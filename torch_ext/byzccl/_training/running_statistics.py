@@ -19,6 +19,7 @@ from byzccl._monitor.optimizers import Listener, listen, parameters_of
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.isolation import is_isolated
+from byzccl._torch.modules import own_buffers
 
 
 class _Hook:
@@ -46,11 +47,11 @@ class RunningStatistics(Listener):
     """The model keeps this object alive. It adds no hook to a model without such statistics."""
 
     def __init__(self, root: torch.nn.Module, enforces: bool) -> None:
-        self._layers: list[tuple[str, weakref.ref[torch.nn.Module], list[str]]] = []
-        for path, module in root.named_modules() if enforces else ():
-            names = [name for name, _ in module.named_buffers(recurse=False)]
-            if any(map(_C.is_running_statistic, names)):
-                self._layers.append((path, weakref.ref(module), names))
+        self._layers = [
+            (f"{path}.", weakref.ref(module))
+            for path, module in (root.named_modules() if enforces else ())
+            if any(_C.is_running_statistic(name) for name, _ in module.named_buffers(recurse=False))
+        ]
         self._core = _C.RunningStatistics()
         self._is_in_pass = False
         self._thread: int | None = None
@@ -102,15 +103,16 @@ class RunningStatistics(Listener):
             self._core.undo_damage(buffers, may_have_loaded=True)
 
     def _is_training(self) -> bool:
-        return any(getattr(layer(), "training", False) for _, layer, _ in self._layers)
+        return any(getattr(layer(), "training", False) for _, layer in self._layers)
 
     def _buffers(self) -> list[tuple[str, torch.Tensor]]:
         """A cast, a load or a pass may have replaced the tensors."""
         return [
-            (f"{path}.{name}", buffer)
-            for path, layer, names in self._layers
-            for name in names
-            if isinstance(buffer := getattr(layer(), name, None), torch.Tensor)
+            (prefix + name, buffer)
+            for prefix, reference in self._layers
+            if (layer := reference()) is not None
+            for name, buffer in own_buffers(layer)
+            if isinstance(buffer, torch.Tensor)
         ]
 
 

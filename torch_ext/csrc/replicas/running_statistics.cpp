@@ -88,6 +88,15 @@ std::vector<StatisticsGroup> group_statistics(const RunningStatistics::Buffers& 
   return groups;
 }
 
+/// flatten_dense_tensors() would make a view of each tensor, which takes longer than the copy.
+at::Tensor concatenate(const StatisticsGroup& group) {
+  std::vector<at::Tensor> flat;
+  flat.reserve(group.tensors.size());
+  for (const at::Tensor& each : group.tensors)
+    flat.push_back(each.dim() == 1 ? each : each.flatten());
+  return at::cat(flat);
+}
+
 }  // namespace
 
 /// The state for one StatisticsGroup. It changes only in place, so that the replays of a CUDA graph
@@ -96,7 +105,7 @@ class RunningStatistics::Layers {
  public:
   explicit Layers(const StatisticsGroup& group)
       : has_pairs_(group.has_pairs),
-        kept_(at::flatten_dense_tensors(group.tensors).clone()),
+        kept_(concatenate(group)),
         views_(at::unflatten_dense_tensors(kept_, group.tensors)) {
     const at::TensorOptions integers = kept_.options().dtype(at::kLong);
     std::vector<at::Tensor> numbers;
@@ -133,7 +142,7 @@ class RunningStatistics::Layers {
   }
 
   void remember(const StatisticsGroup& group) {
-    kept_.copy_(at::flatten_dense_tensors(group.tensors));
+    kept_.copy_(concatenate(group));
     if (!has_pairs_) return;
     growth_.view(-1)
         .fill_(kRuinousGrowth)
@@ -142,7 +151,7 @@ class RunningStatistics::Layers {
   }
 
   void undo_damage(const StatisticsGroup& group, bool limits_growth) {
-    const at::Tensor now = at::flatten_dense_tensors(group.tensors);
+    const at::Tensor now = concatenate(group);
     const at::Tensor is_ruined = judge(scales_of(kept_), scales_of(now), limits_growth);
     if (now.is_cpu() && !is_ruined.any().item<bool>()) {
       kept_.copy_(now);
