@@ -35,6 +35,18 @@ target_compile_features(byzccl PUBLIC cxx_std_20)
 set_target_properties(byzccl PROPERTIES SOVERSION ${BYZCCL_SOVERSION}
   BUILD_RPATH $ORIGIN INSTALL_RPATH $ORIGIN)
 
+# The waits of std::jthread are in one object of GCC's archive. It holds the table of all waiters, so
+# only this library has it. base/libstdcxx_nonshared.cpp explains the purpose.
+execute_process(COMMAND ${CMAKE_CXX_COMPILER} -print-file-name=libstdc++.a
+  OUTPUT_VARIABLE libstdcxx OUTPUT_STRIP_TRAILING_WHITESPACE)
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND EXISTS ${libstdcxx})
+  add_custom_command(OUTPUT atomic.o COMMAND ${CMAKE_AR} x ${libstdcxx} atomic.o DEPENDS ${libstdcxx})
+  target_sources(byzccl PRIVATE ${CMAKE_CURRENT_BINARY_DIR}/atomic.o)
+else()
+  message(STATUS "Without GCC's libstdc++.a, byzccl needs this compiler's libstdc++ at run time")
+endif()
+set_source_files_properties(base/libstdcxx_nonshared.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+
 # Highway includes these files once for each instruction set, so they are compiled separately.
 byzccl_unity_build(16 byzccl byzccl_health)
 # Optimizing the code that fills the table would take longer than it ever runs.

@@ -47,7 +47,8 @@ def cached(name: str) -> str:
 def pip_settings(build: str) -> list[str]:
     """pip's arguments for a build with the flags of the default one, in a folder of that name."""
     settings = {"build-dir": build}
-    settings["cmake.define.BYZCCL_WERROR"] = cached("BYZCCL_WERROR")
+    for name in ("BYZCCL_WERROR", "BYZCCL_ONLY_AVX2", "BYZCCL_QUICK_NVCC"):
+        settings[f"cmake.define.{name}"] = cached(name)
     if extension_has_cuda():
         for name in ("BYZCCL_CUDA", "BYZCCL_CUDA_ARCHITECTURES"):
             settings[f"cmake.define.{name}"] = cached(name)

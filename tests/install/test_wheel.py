@@ -54,10 +54,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.rmtree(build, ignore_errors=True)
     shutil.copytree(BUILD, build, symlinks=True, ignore=shutil.ignore_patterns("tests", "examples"))
     (build / "CMakeCache.txt").unlink()
-    command = [sys.executable, "-m", "pip", "wheel", "--no-build-isolation", "--no-deps"]
-    arguments = [*pip_settings(build.name), "-w", folder, "."]
+    variables = {"CXX": cached("CMAKE_CXX_COMPILER"), "BYZCCL_VENV": sys.prefix, "FOR_PYTHON": ""}
     try:
-        run(*command, *arguments, cwd=ROOT, limit=BUILD_LIMIT, CXX=cached("CMAKE_CXX_COMPILER"))
+        run(ROOT / ".ci/wheel", folder, *pip_settings(build.name), limit=BUILD_LIMIT, **variables)
     finally:
         shutil.rmtree(build)
     [path] = folder.glob("*.whl")
@@ -82,7 +81,7 @@ def test_holds_the_package_and_its_libraries(wheel: Path) -> None:
     entry_points = zipfile.ZipFile(wheel).read(f"{info}/entry_points.txt").decode()
     assert "[torch.distributed.backends]\nbyzccl = byzccl.backend:register" in entry_points
     python = f"cp{major}{minor}"
-    assert re.search(rf"-{python}-{python}-linux_{platform.machine()}\.", wheel.name)
+    assert re.search(rf"-{python}-{python}-manylinux_2_\d+_{platform.machine()}\.", wheel.name)
     names = zipfile.ZipFile(wheel).namelist()
     tracked = run("git", "ls-files", "torch_ext/byzccl", cwd=ROOT).split()
     assert {name.removeprefix("torch_ext/") for name in tracked} <= set(names)
@@ -128,6 +127,23 @@ assert sources + "/torch_ext" not in maps and sources + "/build" not in maps
         "2.0",
         str(sorted(LIBRARIES - ON_CUDA - {"_C.so"})),
     ]
+
+
+def test_needs_only_the_libstdcxx_of_gcc_12(site: Path, prefix: Path, tmp_path: Path) -> None:
+    """The versions are those of manylinux_2_35. The import runs beside Debian's own library."""
+    built = [*site.glob("byzccl/*.so*"), *prefix.glob("lib*/*.so"), *prefix.glob("bin/*")]
+    symbols = run("nm", "--dynamic", "--undefined-only", *built)
+    assert not re.findall(r"\S+@(?:GLIBCXX_3\.4\.3[1-9]|CXXABI_1\.3\.1[4-9])", symbols)
+    oldest = min(Path(f"/usr/lib/{platform.machine()}-linux-gnu").glob("libstdc++.so.6.0.??"))
+    (tmp_path / "libstdc++.so.6").symlink_to(oldest)
+    program = """
+import sys, torch, byzccl
+assert sys.argv[1] in open("/proc/self/maps").read()
+torch.set_num_threads(2)  # The kernels then start a std::jthread.
+print(byzccl.aggregate(torch.ones(5, 1 << 22), "krum(f=1)").mean().item())
+"""
+    there = {"cwd": tmp_path, "PYTHONPATH": str(site), "LD_LIBRARY_PATH": str(tmp_path)}
+    assert run(sys.executable, "-c", program, oldest, **there) == "1.0\n"
 
 
 @pytest.mark.skipif(torch.__version__ < "2.14", reason="older torch looks for no backends")
