@@ -7,6 +7,7 @@ import pytest
 import torch
 import torch._inductor.config
 import torch.distributed as dist
+from torch.fx.experimental.proxy_tensor import make_fx
 from torch.testing._internal.two_tensor import TwoTensor
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
@@ -165,6 +166,29 @@ def test_a_compiled_checkpoint_makes_each_exchange_once(rank, is_selective):
     compiled = torch.compile(loss, fullgraph=True, backend="aot_eager")
     torch.testing.assert_close(torch.autograd.grad(compiled(weight), weight), wanted)
     assert exchanges() - before == 3
+
+
+class MeanLoss(torch.nn.Module):
+    """A tracer knows the value of the first operand, and would like to evaluate that call."""
+
+    def forward(self, losses):
+        samples = torch.tensor(float(len(losses)))
+        reported = functional.all_reduce_with_report(samples, "mean")[0]
+        samples = (reported + functional.all_reduce(samples, "mean")) / 2
+        return functional.all_reduce(losses.sum(), "mean") / samples
+
+
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(2, limit=120)
+def test_no_tracer_communicates_even_for_constants(rank):
+    compiled = torch.compile(MeanLoss(), backend="aot_eager", dynamic=False, fullgraph=True)
+    for step in range(3):
+        losses = torch.full((6 if (rank, step) == (1, 1) else 8,), 0.5)  # Rank 1 compiles again.
+        assert compiled(losses) == 0.5
+    if rank == 0:
+        torch.export.export(MeanLoss(), (losses,)).run_decompositions()
+        make_fx(MeanLoss(), tracing_mode="fake")(losses)
+    assert compiled(losses) == 0.5
 
 
 @on_ranks(3)

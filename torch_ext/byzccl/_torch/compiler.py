@@ -19,6 +19,7 @@ from torch._subclasses.functional_tensor import FunctionalTensorMode
 from torch.utils.checkpoint import CheckpointPolicy
 
 from byzccl._torch.requirements import require
+from byzccl.errors import InvalidArgument
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -141,10 +142,11 @@ def keep_in_order(operator: str, overlaps: bool) -> None:
         # Selective checkpointing sets the policy of the next nodes in the same way.
         if "recompute" in (meta := fx_traceback.get_current_meta()):
             meta["recompute"] = CheckpointPolicy.MUST_SAVE
+        is_between_graphs = args[0].is_cuda and _keep_out_of_cuda_graphs(operator)
         if not overlaps:
             return mode.__torch_dispatch__(call, types, args, keywords)
         # A CUDA graph would begin with the wait, which its replays omit.
-        is_async = not (args[0].is_cuda and _compiles_cuda_graphs())
+        is_async = not is_between_graphs
         result = mode.__torch_dispatch__(call, types, args, keywords | {"async_op": is_async})
         if result is NotImplemented or not is_async or keywords.get("async_op"):
             return result
@@ -154,9 +156,28 @@ def keep_in_order(operator: str, overlaps: bool) -> None:
     torch.library.register_torch_dispatch(operator, FunctionalTensorMode, trace)
 
 
-def _compiles_cuda_graphs() -> bool:
+def _keep_out_of_cuda_graphs(operator: str) -> bool:
+    """Returns whether the compiler makes CUDA graphs, and has it call the operator between them.
+
+    The tag `cudagraph_unsafe` would do so, but Inductor does not see it on an ordered operator.
+    """
     config = sys.modules.get("torch._inductor.config")
-    return config is not None and bool(config.triton.cudagraphs)
+    has_graphs = config is not None and bool(config.triton.cudagraphs)
+    if _backend_name() == "cudagraphs" or (config and has_graphs and not config.graph_partition):
+        raise InvalidArgument(
+            f"{operator} must run between the compiler's CUDA graphs, which only Inductor can do, "
+            'and only with its option graph_partition. Use mode="reduce-overhead"'
+        )
+    if config and has_graphs and operator not in config.custom_should_partition_ops:
+        config.custom_should_partition_ops = [*config.custom_should_partition_ops, operator]
+    return has_graphs
+
+
+def _backend_name() -> str | None:
+    """Returns the name of the backend to which torch.compile is passing a graph, if any."""
+    tracing = sys.modules.get("torch._dynamo.symbolic_convert")
+    tracer = tracing and getattr(tracing.tls, "current_tx", None)
+    return getattr(tracer.output.compiler_fn, "__name__", None) if tracer else None
 
 
 def use_dispatcher(packet: Any) -> None:

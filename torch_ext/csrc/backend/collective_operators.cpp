@@ -240,8 +240,10 @@ template <CollectiveKernel kKernel, CollectiveKernel kMeta>
 void define_collective(::torch::Library& library, const char* name, const std::string& signature) {
   using ::torch::CppFunction;
   using ::torch::dispatch;
-  // A CUDA graph can capture only some calls, so Inductor must keep them out of its graphs.
-  library.def((name + signature).c_str(), {at::Tag::pt2_compliant_tag, at::Tag::cudagraph_unsafe});
+  // A CUDA graph can capture only some calls. The result also depends on more than the arguments,
+  // and only the last tag keeps torch's tracers from evaluating a call whose tensors are constants.
+  library.def((name + signature).c_str(), {at::Tag::pt2_compliant_tag, at::Tag::cudagraph_unsafe,
+                                           at::Tag::nondeterministic_seeded});
   library.impl(name, dispatch(c10::DispatchKey::CompositeExplicitAutograd,
                               CppFunction::makeFromBoxedFunction<&boxed_collective<kKernel>>()));
   library.impl(name, dispatch(c10::DispatchKey::Meta,
