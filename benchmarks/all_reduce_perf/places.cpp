@@ -6,7 +6,7 @@
 
 #include <algorithm>
 #include <byzccl/error.hpp>
-#include <cstdlib>
+#include <byzccl/launcher.hpp>
 #include <cstring>
 #include <limits>
 #include <set>
@@ -34,13 +34,6 @@ int choose_device(const Options& options, const Meeting& meeting, const Places& 
   const auto own = places.ranks.begin() + meeting.job_rank();
   const auto is_neighbour = [&](const Place& other) { return other.host == own->host; };
   return static_cast<int>(std::count_if(places.ranks.begin(), own, is_neighbour)) % devices;
-}
-
-void pose_as_host(const Places& places, int job_rank) {
-  setenv("NCCL_HOSTID", concat("byzccl-rank-", job_rank).c_str(), 0);
-  if (places.hosts() > 1) return;
-  setenv("NCCL_SOCKET_IFNAME", "lo", 0);
-  setenv("NCCL_IB_DISABLE", "1", 0);
 }
 
 }  // namespace
@@ -88,7 +81,7 @@ std::optional<Places> take_places(const Options& options, Meeting& meeting) {
 
   const bool has_own_process = !options.as_threads || options.ranks_per_process() == 1;
   if (has_own_process && places.gpus() < options.job_ranks())
-    pose_as_host(places, meeting.job_rank());
+    pose_as_host(meeting.job_rank(), places.hosts() == 1);
   return places;
 }
 

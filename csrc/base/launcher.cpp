@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <charconv>
+#include <cstdlib>
 #include <functional>
 #include <limits>
 #include <numeric>
@@ -322,6 +323,20 @@ std::vector<int> assign_gpus(const std::vector<VisibleGpus>& ranks) {
     }
   }
   return indices;
+}
+
+bool may_share_gpus() {
+  const std::string text = environment_variable("BYZCCL_SHARE_GPUS");
+  BYZCCL_CHECK(text.empty() || text == "0" || text == "1",
+               "BYZCCL_SHARE_GPUS must be 0 or 1, got '", text, "'");
+  return text == "1";
+}
+
+void pose_as_host(int rank, bool has_one_host) {
+  setenv("NCCL_HOSTID", concat("byzccl-rank-", rank).c_str(), 0);
+  if (!has_one_host) return;
+  setenv("NCCL_SOCKET_IFNAME", "lo", 0);
+  setenv("NCCL_IB_DISABLE", "1", 0);
 }
 
 }  // namespace byzccl

@@ -2,6 +2,8 @@
 """Krum, Brute and Bulyan over a ring of seven ranks, one of which is Byzantine.
 
 torchrun --nproc-per-node 7 docs/examples/ring.py
+
+With BYZCCL_SHARE_GPUS=1, the ranks use NCCL's ring even if there is only one GPU.
 """
 
 import torch
@@ -11,10 +13,11 @@ import byzccl
 
 
 def main() -> None:
+    device = byzccl.choose_device()
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.manual_seed(rank)
-    gradient = 1 + 0.1 * torch.randn(10_000)  # The true gradient is 1 everywhere.
+    gradient = 1 + 0.1 * torch.randn(10_000).to(device)  # The true gradient is 1 everywhere.
     if rank == 6:
         gradient *= -100
 

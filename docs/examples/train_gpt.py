@@ -9,6 +9,7 @@
 
 The second command is plain DDP. On several hosts, add torchrun's --nnodes and --rdzv-endpoint.
 The script trains on GPUs if each rank has one and byzccl was built with CUDA, and else on the CPU.
+With BYZCCL_SHARE_GPUS=1, one GPU serves several ranks.
 """
 
 import argparse
@@ -288,28 +289,16 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     return args
 
 
-def choose_device() -> torch.device:
-    """Returns this rank's GPU if byzccl can use it, and otherwise the CPU. Rank 0 says which."""
-    device = torch.device("cpu")
-    if torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
-        choice = "the CPU, because this host does not have a GPU for each rank"
-    elif not byzccl.supports_cuda():
-        choice = "the CPU, because this byzccl has no CUDA support (see `byzccl doctor`)"
-    else:
-        choice = "GPUs"
-        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
-        torch.cuda.set_device(device)
-    if os.environ.get("RANK", "0") == "0":
-        print(f"The job trains on {choice}.", file=sys.stderr)
-    return device
-
-
 def main() -> None:
     args = parse()
     logging.basicConfig(format="%(name)s: %(message)s")
     logging.getLogger("byzccl").setLevel(logging.INFO)
-    device = choose_device()
+    device = byzccl.choose_device()
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    if dist.get_rank() == 0:
+        print(
+            f"The job trains on {'the CPU' if device.type == 'cpu' else 'GPUs'}.", file=sys.stderr
+        )
     training_rows, validation_rows = read_text(args.text)
     link = link_of(args.fault)
     with link if args.fault.endswith("link") else nullcontext():

@@ -6,7 +6,8 @@
 
 The second command resumes from the checkpoint of the first, and enforces the rule. On several
 hosts, add torchrun's --nnodes and --rdzv-endpoint, and put --out on shared storage. With --cpu, or
-without a GPU for each rank or a CUDA build of byzccl, the same code runs on the CPU.
+without a GPU for each rank or a CUDA build of byzccl, the same code runs on the CPU. With
+BYZCCL_SHARE_GPUS=1, one GPU serves several ranks.
 
 The enforcing job trains on while its model is intact or can be repaired. Otherwise it exits with
 the code 86, and its next run resumes from a clean checkpoint. torchrun can start that run itself:
@@ -16,7 +17,6 @@ the code 86, and its next run resumes from a clean checkpoint. torchrun can star
 """
 
 import argparse
-import os
 import shutil
 import sys
 from pathlib import Path
@@ -108,29 +108,15 @@ def load(
     return state
 
 
-def choose_device(wants_cpu: bool) -> torch.device:
-    """Returns this rank's GPU if byzccl can use it, and otherwise the CPU. Rank 0 says which."""
-    device = torch.device("cpu")
-    if wants_cpu:
-        choice = "the CPU"
-    elif torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
-        choice = "the CPU, because this host does not have a GPU for each rank"
-    elif not byzccl.supports_cuda():
-        choice = "the CPU, because this byzccl has no CUDA support (see `byzccl doctor`)"
-    else:
-        choice = "GPUs"
-        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
-        torch.cuda.set_device(device)
-    if os.environ.get("RANK", "0") == "0":
-        print(f"The job trains on {choice}.", file=sys.stderr)
-    return device
-
-
 def main() -> int:
     """Returns the exit code."""
     args = parse()
-    device = choose_device(args.cpu)
+    device = torch.device("cpu") if args.cpu else byzccl.choose_device()
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    if dist.get_rank() == 0:
+        print(
+            f"The job trains on {'the CPU' if device.type == 'cpu' else 'GPUs'}.", file=sys.stderr
+        )
     args.out.mkdir(parents=True, exist_ok=True)
 
     torch.manual_seed(0)

@@ -87,4 +87,14 @@ struct VisibleGpus {
 /// A rank gets its local rank modulo its number of GPUs, or else the next one that is free.
 std::vector<int> assign_gpus(const std::vector<VisibleGpus>& ranks);
 
+/// Whether BYZCCL_SHARE_GPUS is 1, which lets ranks share the GPUs if there are too few.
+/// @throws InvalidArgument if it is set to anything but 0 or 1
+bool may_share_gpus();
+
+/// Makes NCCL accept this process beside others on its GPU. NCCL refuses two ranks of one host on
+/// one GPU, so the process claims to be a host of its own, and communicates over sockets. This sets
+/// those of NCCL's variables that are unset, so call it before NCCL is used.
+/// @param has_one_host  whether all ranks are on this host, and can use its loopback interface
+void pose_as_host(int rank, bool has_one_host);
+
 }  // namespace byzccl

@@ -16,6 +16,7 @@
 #include <atomic>
 #include <byzccl/attack_transport.hpp>
 #include <byzccl/health.hpp>
+#include <byzccl/launcher.hpp>
 #include <byzccl_data_parallel.hpp>
 #include <byzccl_defects.hpp>
 #include <cmath>
@@ -369,6 +370,7 @@ int main(int argc, char** argv) try {
   bt::World world{.group = {}, .rank = std::stoi(argv[2]), .size = std::stoi(argv[3])};
   if (std::string(argv[4]) == "cuda") {
     const auto index = static_cast<c10::DeviceIndex>(world.rank % torch::cuda::device_count());
+    if (world.size > torch::cuda::device_count()) byzccl::pose_as_host(world.rank, true);
     world.device = c10::Device(c10::kCUDA, index);
     c10::impl::VirtualGuardImpl(c10::kCUDA).setDevice(world.device);
   }

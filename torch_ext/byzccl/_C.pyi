@@ -632,6 +632,7 @@ class Launch:
     rank: int
     size: int
     local_rank: int | None
+    local_size: int | None
     master_address: str
     master_port: int
     launcher_has_store: bool
@@ -639,6 +640,8 @@ class Launch:
 
 def read_launch(variables: dict[str, str] | None = None) -> Launch: ...
 def launched_ranks_per_node() -> int: ...
+def may_share_gpus() -> bool: ...
+def pose_as_host(rank: int, has_one_host: bool) -> None: ...
 def assign_gpus(ranks: Sequence[tuple[list[str], int]]) -> list[int]: ...
 
 class TimedStore:

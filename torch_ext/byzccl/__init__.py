@@ -20,11 +20,6 @@ import torch  # torch's shared libraries must be loaded before the extension
 try:
     from byzccl import _C  # noqa: F401
 except ImportError as error:
-    if "libstdc++" in str(error):
-        raise ImportError(
-            "byzccl needs the libstdc++ of the GCC that has built it, but this Python has loaded "
-            f"an older one. Update that, or put GCC's in LD_PRELOAD ({error})"
-        ) from error
     raise ImportError(
         f"byzccl's extension does not load beside torch {torch.__version__}; it does beside the "
         "minor version that it was built with. Rebuild it: pip install --force-reinstall "
@@ -32,7 +27,7 @@ except ImportError as error:
     ) from error
 
 from byzccl import _pickles, attack, backend, ddp, functional
-from byzccl._base.machine import supports_cuda
+from byzccl._base.machine import choose_device, supports_cuda
 from byzccl._base.verdict import Verdict
 from byzccl._C import version as __version__
 from byzccl._collectives.all_reduce import all_reduce, forget
@@ -137,6 +132,7 @@ __all__ = [
     "attack",
     "backend",
     "check_replicas",
+    "choose_device",
     "ddp",
     "declare_pure",
     "declare_pure_kernels",

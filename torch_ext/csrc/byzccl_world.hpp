@@ -15,6 +15,7 @@ namespace byzccl::torch {
 struct WorldOptions {
   /// at::kCPU or at::kCUDA. Without a value, the ranks use GPUs if each has its own and
   /// supports_cuda() is true for all. Otherwise they use the CPU, and warn if any has seen a GPU.
+  /// With BYZCCL_SHARE_GPUS=1 on all ranks, several may have the same GPU.
   std::optional<c10::DeviceType> device = std::nullopt;
   /// How long a rank may keep the others waiting, here and in the collectives of the group.
   std::chrono::milliseconds timeout = std::chrono::minutes(5);

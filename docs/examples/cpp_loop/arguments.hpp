@@ -19,7 +19,7 @@
 namespace example {
 
 inline constexpr std::string_view kUsage = R"(
-usage: cpp_loop [faults|attackers|krum] [cpu|cuda] [FOLDER] [OPTION...]
+usage: cpp_loop [faults|attackers|krum|brute|bulyan] [cpu|cuda] [FOLDER] [OPTION...]
   FOLDER         keeps the run log and the checkpoints, from which the next run resumes
   --fault=NAME   attacker (the default), device, flip, ruin, all or none
   --steps=N      trains until the next multiple of N steps (300)
@@ -68,7 +68,7 @@ inline Arguments parse_arguments(int argc, char** argv) try {
     }
   }
   if (!positional.empty())
-    arguments.defence = one_of(positional[0], {"faults", "attackers", "krum"});
+    arguments.defence = one_of(positional[0], {"faults", "attackers", "krum", "brute", "bulyan"});
   if (positional.size() > 1)
     arguments.device = one_of(positional[1], {"cpu", "cuda"}) == "cpu" ? c10::kCPU : c10::kCUDA;
   if (positional.size() > 2) arguments.folder = positional[2];

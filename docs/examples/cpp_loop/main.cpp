@@ -55,11 +55,11 @@ std::pair<torch::Tensor, torch::Tensor> batch_of(const example::Pictures& pictur
 DataParallelOptions options_of(const std::string& defence, const Model& model, const World& world,
                                const example::RunFolder& folder) {
   DataParallelOptions options;  // The default is the recipe against faults.
-  if (defence == "krum") {
-    options.rule = byzccl::Rule::parse("krum(f=1)");
-    options.communicator.algorithm = byzccl::Algorithm::kRing;
-  } else if (defence == "attackers") {
+  if (defence == "attackers") {
     options = DataParallelOptions::against(byzccl::Threat::kAttackers, model, world.group);
+  } else if (defence != "faults") {
+    options.rule = byzccl::Rule::parse(defence + "(f=1)");  // krum, brute or bulyan
+    options.communicator.algorithm = byzccl::Algorithm::kRing;
   }
   options.verify = {.every = kPeriod};
   options.log = folder.log();

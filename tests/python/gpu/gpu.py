@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from byzccl import _C
+from byzccl._base.machine import take_gpu
 from ranks import run
 
 EMULATED = "TORCH_ON_CPU_OPERATORS" in os.environ
@@ -38,6 +39,7 @@ if MISSING_NCCL and "BYZCCL_REQUIRE_GPU" in os.environ:
 NEEDS_GPU = pytest.mark.skipif(bool(MISSING), reason=MISSING)
 NEEDS_NCCL = pytest.mark.skipif(bool(MISSING_NCCL), reason=MISSING_NCCL)
 NEEDS_EMULATOR = pytest.mark.skipif(not EMULATED, reason="needs the emulator's trace of calls")
+NEEDS_REAL_GPU = pytest.mark.skipif(EMULATED, reason="the emulator lacks what this test is about")
 
 PATHS = ("sketched", "sharded", "ring", "fused")
 
@@ -58,17 +60,6 @@ def by_itself(body: Callable[[], Any]) -> None:
     run(1, lambda _: body(), init=False, limit=LIMIT)
 
 
-def environment_of(rank: int, n: int) -> dict[str, str]:
-    """Returns the variables that NCCL needs on one of n ranks of this host.
-
-    NCCL rejects two ranks of one host on the same GPU. Only if there are too few GPUs does each
-    rank therefore claim to be a separate host, which communicates over loopback.
-    """
-    if n <= torch.cuda.device_count():
-        return {}
-    return {"NCCL_HOSTID": f"byzccl-{rank}", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
-
-
 def on_gpus(n: int, body: Callable[[int], Any], nccl: bool = False, **options: Any) -> list[Any]:
     """Like ranks.run, but sets each rank's current device. Ranks may share a GPU.
 
@@ -76,8 +67,7 @@ def on_gpus(n: int, body: Callable[[int], Any], nccl: bool = False, **options: A
     """
 
     def rank_body(rank: int) -> Any:
-        os.environ.update(environment_of(rank, n))
-        torch.cuda.set_device(rank % torch.cuda.device_count())
+        take_gpu(rank, n)
         if nccl:
             where, timeout = f"file://{folder}/store", timedelta(seconds=LIMIT)
             dist.init_process_group("nccl", where, timeout, n, rank)

@@ -5,15 +5,18 @@ import os
 import re
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
+import torch
 
+import byzccl
 from gpu import LIMIT, NEEDS_EMULATOR
-from ranks import free_port
+from ranks import free_port, run
 
 ROOT = Path(__file__).resolve().parents[3]
-NO_CUDA = "The job trains on the CPU, because this byzccl has no CUDA support"
+NO_CUDA = "all ranks use the CPU, because this byzccl has no CUDA support"
 
 pytestmark = NEEDS_EMULATOR
 
@@ -79,18 +82,17 @@ def test_the_cpp_loop_chooses_the_cpu(torchrun):
     libraries = f"{os.environ['LD_PRELOAD']}:{os.environ['TORCH_ON_CPU_WITHOUT_PYTHON']}"
     loop = "build/cpp_loop/cpp_loop", "--steps=5"
     said = torchrun(3, "--no-python", "env", f"LD_PRELOAD={libraries}", *loop)
-    assert NO_CUDA in said and "on cpu, altered" in said
-    assert said.count("all ranks use the CPU, because this byzccl has no CUDA support") == 1
+    assert said.count(NO_CUDA) == 1 and "on cpu, altered" in said
 
 
-def loop_with_gpus(visible, count):
+def loop_with_gpus(visible, count, **variables):
     """Runs three ranks of which each sees `count` GPUs. The shell expands `visible`."""
     script = f'CUDA_VISIBLE_DEVICES={visible} CUDA_ON_CPU_DEVICES={count} exec "$@"'
     script = f"LD_PRELOAD=$LD_PRELOAD:$TORCH_ON_CPU_WITHOUT_PYTHON {script}"
     launcher = ["-m", "torch.distributed.run", "--nproc-per-node=3", "--no-python"]
     launcher += ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
     loop = "build/cpp_loop/cpp_loop", "--steps=1", "--fault=none"
-    return output_of(*launcher, "sh", "-c", script, "sh", *loop)
+    return output_of(*launcher, "sh", "-c", script, "sh", *loop, **variables)
 
 
 def test_the_cpp_loop_uses_the_one_gpu_that_each_rank_sees():
@@ -101,6 +103,31 @@ def test_the_cpp_loop_uses_the_one_gpu_that_each_rank_sees():
 def test_the_cpp_loop_warns_if_the_ranks_outnumber_the_gpus():
     said = loop_with_gpus("0,1", 2)
     assert said.count("all ranks use the CPU, because rank 2 has no GPU of its own") == 1
+
+
+def test_the_cpp_loop_shares_the_gpus_if_asked():
+    said = loop_with_gpus("0,1", 2, BYZCCL_SHARE_GPUS="1")
+    assert "trains on GPUs" in said and "on cuda:0" in said and "use the CPU" not in said
+
+
+@pytest.mark.parametrize(
+    ("gpus", "shares", "expected"),
+    [(3, "", "cuda:0 cuda:1 cuda:2"), (2, "0", "cpu cpu cpu"), (2, "1", "cuda:0 cuda:1 cuda:0")],
+)
+def test_python_shares_the_gpus_only_if_asked(monkeypatch, gpus, shares, expected):
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+
+    def body(rank):
+        os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), BYZCCL_SHARE_GPUS=shares)
+        os.environ.update(WORLD_SIZE="3", LOCAL_WORLD_SIZE="3")
+        with warnings.catch_warnings(record=True) as said:
+            device = byzccl.choose_device()
+        assert len(said) == (rank == 0 and device.type == "cpu")
+        host = subprocess.getoutput("echo $NCCL_HOSTID")
+        assert host == (f"byzccl-rank-{rank}" if shares == "1" else "")
+        return str(device)
+
+    assert " ".join(run(3, body, init=False)) == expected
 
 
 def test_the_example_for_fsdp_stays_on_the_cpu(torchrun):

@@ -7,7 +7,6 @@ import subprocess
 
 import pytest
 import scenario_player
-import torch
 from cpp_loop import (
     GPT,
     LOOP,
@@ -23,11 +22,10 @@ from scenario import RANKS
 from scenario_results import LIMIT, NEEDS_CPP_PLAYER, check_outcomes, play_in_cpp
 from scenario_table import TABLE
 
-from gpu import EMULATED, NEEDS_NCCL, environment_of, on_gpus
+from gpu import EMULATED, NEEDS_NCCL, on_gpus
 
 pytestmark = NEEDS_NCCL
 
-NEEDS_THREE_GPUS = pytest.mark.skipif(0 < torch.cuda.device_count() < 3, reason="needs 3 GPUs")
 REPLAYED_LOOP = LOOP.parents[1] / "tests/replayed_loop"
 SAMPLE = [
     "against-faults",
@@ -42,19 +40,18 @@ SAMPLE = [
 ]
 
 
-def without_python():
-    """Returns the variables with which a C++ program gets the emulated GPUs."""
+def variables():
+    """Returns those with which a C++ program gets a GPU for each rank, or the emulated ones."""
     if not EMULATED:
-        return {}
+        return {"BYZCCL_SHARE_GPUS": "1"}
     return {"LD_PRELOAD": f"{os.environ['LD_PRELOAD']}:{os.environ['TORCH_ON_CPU_WITHOUT_PYTHON']}"}
 
 
 def launcher():
-    return [*torchrun(3), "env", *(f"{name}={value}" for name, value in without_python().items())]
+    return [*torchrun(3), "env", *(f"{name}={value}" for name, value in variables().items())]
 
 
 @NEEDS_LOOP
-@NEEDS_THREE_GPUS
 def test_the_loop_learns_beside_a_bad_rank():
     output = run_loop(launcher(), "--steps=20")
     assert "on cuda:0 with plans, altered steps by rank: [0, 0, 20]" in output
@@ -62,7 +59,6 @@ def test_the_loop_learns_beside_a_bad_rank():
 
 
 @NEEDS_GPT
-@NEEDS_THREE_GPUS
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_the_gpt_learns_in_16_bits(dtype):
     output = run_loop(launcher(), TEXT, f"--dtype={dtype}", "--steps=6", program=GPT)
@@ -74,7 +70,6 @@ def test_the_gpt_learns_in_16_bits(dtype):
     not REPLAYED_LOOP.exists() and os.environ.get("CI") != "true",
     reason="needs the CMake target replayed_loop",
 )
-@NEEDS_THREE_GPUS
 def test_a_graph_replays_the_steps_of_a_loop(tmp_path):
     path = tmp_path / "results.json"  # With NCCL_DEBUG, NCCL writes to stdout too.
     subprocess.run([*launcher(), REPLAYED_LOOP, path], check=True, timeout=LIMIT)
@@ -94,9 +89,7 @@ def folder(request, tmp_path_factory):
     if request.param == "python":
         on_gpus(RANKS, lambda _: scenario_player.play(scenarios, folder, "cuda"), limit=LIMIT)
     else:
-        play_in_cpp(
-            scenarios, folder, "cuda", lambda rank: without_python() | environment_of(rank, RANKS)
-        )
+        play_in_cpp(scenarios, folder, "cuda", variables())
     return folder
 
 

@@ -19,10 +19,7 @@ from ranks import free_port, run
 N = 3
 ROOT = Path(__file__).resolve().parents[3]
 
-pytestmark = [
-    NEEDS_NCCL,
-    pytest.mark.skipif(0 < torch.cuda.device_count() < N, reason=f"needs {N} GPUs"),
-]
+pytestmark = NEEDS_NCCL
 
 
 def printed_by(main, limit=LIMIT):
@@ -32,9 +29,11 @@ def printed_by(main, limit=LIMIT):
     def body(rank):
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), MASTER_ADDR="127.0.0.1")
         os.environ.update(WORLD_SIZE=str(N), LOCAL_WORLD_SIZE=str(N), MASTER_PORT=port)
+        os.environ["BYZCCL_SHARE_GPUS"] = "1"
         with contextlib.redirect_stdout(io.StringIO()) as said:
             main()
-        assert torch.cuda.max_memory_allocated(rank) > 0, "it has not used this rank's GPU"
+        gpu = rank % torch.cuda.device_count()
+        assert torch.cuda.max_memory_allocated(gpu) > 0, "it has not used this rank's GPU"
         return said.getvalue()
 
     return run(N, body, init=False, limit=limit)[0]
@@ -67,6 +66,7 @@ def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
     assert summary["suspects"] == "none"
 
 
+@pytest.mark.skipif(torch.cuda.device_count() < N, reason=f"needs {N} GPUs")
 def test_the_selftest_passes_on_every_path(monkeypatch):
     monkeypatch.setattr(selftest, "SIZES", sized(selftest.SIZES, (1, 300)))
     monkeypatch.setattr(timing, "BYTES", sized(timing.BYTES, (1000,)))

@@ -27,13 +27,12 @@ _GOOD_ACCURACY = 0.75
 _CPP_TABLE = "table.json"
 
 
-def play_in_cpp(scenarios, folder, device="cpu", environment_of=lambda rank: {}, exit_code=0):
-    """`environment_of` returns a rank's further variables."""
+def play_in_cpp(scenarios, folder, device="cpu", variables=(), exit_code=0):
     (table := folder / _CPP_TABLE).write_text(json.dumps([*map(asdict, scenarios)]))
     players = []
     try:
         for rank in ALL:
-            environment = os.environ | {"BYZCCL_NODE_NAME": f"node{rank}"} | environment_of(rank)
+            environment = os.environ | {"BYZCCL_NODE_NAME": f"node{rank}"} | dict(variables)
             command = [CPP_PLAYER, table, str(rank), str(RANKS), device]
             players.append(subprocess.Popen(command, env=environment))
         assert [each.wait(LIMIT) for each in players] == [exit_code] * RANKS

@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: MIT
-"""Identifies the host and the GPU on which a rank runs, and whether byzccl can use a GPU."""
+"""Identifies the host and the GPU on which a rank runs, and chooses that GPU."""
 
 from __future__ import annotations
 
 import os
 import socket
+import warnings
 from typing import NamedTuple
 
 import torch
@@ -52,6 +53,41 @@ def supports_cuda() -> bool:
     on whether the machine has a GPU, and the call creates no CUDA context.
     """
     return bool(_C.build_info()["nccl"])
+
+
+def choose_device() -> torch.device:
+    """Returns the device on which this rank should train, and makes it the current one.
+
+    That is the GPU of its local rank, if this host has a GPU for each rank and byzccl supports
+    CUDA. With BYZCCL_SHARE_GPUS=1, several ranks may have the same GPU, which is slow, but runs the
+    real CUDA code. Otherwise it is the CPU, and rank 0 warns if it sees a GPU. Call it before
+    init_process_group().
+    """
+    launch, gpus = _C.read_launch(), torch.cuda.device_count()
+    if gpus == 0:
+        return torch.device("cpu")
+    local_size = launch.local_size or 1
+    if not supports_cuda():
+        reason = "this byzccl has no CUDA support (see `byzccl doctor`)"
+    elif local_size > gpus and not _C.may_share_gpus():
+        reason = f"rank {gpus} has no GPU of its own, and BYZCCL_SHARE_GPUS=1 is not set"
+    else:
+        if local_size > gpus:
+            _C.pose_as_host(launch.rank, local_size == launch.size)
+        torch.cuda.set_device((launch.local_rank or 0) % gpus)
+        return with_index(torch.device("cuda"))
+    if launch.rank == 0:
+        warnings.warn(f"byzccl: all ranks use the CPU, because {reason}.", stacklevel=2)
+    return torch.device("cpu")
+
+
+def take_gpu(rank: int, ranks: int) -> torch.device:
+    """Makes a GPU current on one of `ranks` local processes, which share the GPUs if they must."""
+    gpus = torch.cuda.device_count()
+    if ranks > gpus:
+        _C.pose_as_host(rank, has_one_host=True)
+    torch.cuda.set_device(rank % gpus)
+    return torch.device("cuda", rank % gpus)
 
 
 def this_machine(device: torch.device) -> Machine:

@@ -74,10 +74,10 @@ class Adversary:
         self.bucket += 1
         good = [rank for rank in range(self.workers) if rank not in self.byzantine]
         if self.rank in good:
-            sends = [dist.isend(bucket, peer, self.group) for peer in self.byzantine]
-            wait_all(sends)
+            on_host = bucket.cpu()  # Gloo sends no CUDA tensors.
+            wait_all([dist.isend(on_host, peer, self.group) for peer in self.byzantine])
             return
-        vectors = bucket.new_empty((len(good), bucket.numel()))
+        vectors = bucket.new_empty((len(good), bucket.numel()), device="cpu")
         wait_all(
             [dist.irecv(row, peer, self.group) for row, peer in zip(vectors, good, strict=True)]
         )

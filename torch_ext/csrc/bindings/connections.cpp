@@ -72,6 +72,7 @@ void bind_launch(py::module_& m) {
       .def_readonly("rank", &Launch::rank)
       .def_readonly("size", &Launch::size)
       .def_readonly("local_rank", &Launch::local_rank)
+      .def_readonly("local_size", &Launch::local_size)
       .def_readonly("master_address", &Launch::master_address)
       .def_readonly("master_port", &Launch::master_port)
       .def_readonly("launcher_has_store", &Launch::launcher_has_store)
@@ -83,6 +84,8 @@ void bind_launch(py::module_& m) {
       },
       py::arg("variables") = py::none());
   m.def("launched_ranks_per_node", &launched_ranks_per_node);
+  m.def("may_share_gpus", &may_share_gpus);
+  m.def("pose_as_host", &pose_as_host, py::arg("rank"), py::arg("has_one_host"));
   m.def(
       "assign_gpus",
       [](const std::vector<std::pair<std::vector<std::string>, int>>& ranks) {

@@ -103,6 +103,7 @@ struct RankWithGpus {
   int local_rank = 0;
   /// Whether its user has reason to expect GPUs.
   bool expects_gpus = false;
+  bool may_share = false;
 };
 
 std::vector<RankWithGpus> ranks_with_gpus(const Launch& launch, const World& world) {
@@ -118,11 +119,11 @@ std::vector<RankWithGpus> ranks_with_gpus(const Launch& launch, const World& wor
   // Without its CUDA library, torch counts no GPU on any machine.
   const bool expects_gpus = gpus > 0 || (obstacle == CudaObstacle::kNoTorchCuda && has_cuda_part());
   const WorldRow own{static_cast<std::int64_t>(obstacle), gpus, launch.local_rank.value_or(0),
-                     expects_gpus ? 1 : 0};
+                     expects_gpus ? 1 : 0, may_share_gpus() ? 1 : 0};
   std::vector<RankWithGpus> ranks;
   for (const WorldRow& row : gather_from_world(world, own))
-    ranks.push_back(
-        {static_cast<CudaObstacle>(row[0]), row[1], static_cast<int>(row[2]), row[3] != 0});
+    ranks.push_back({static_cast<CudaObstacle>(row[0]), row[1], static_cast<int>(row[2]),
+                     row[3] != 0, row[4] != 0});
   return ranks;
 }
 
@@ -161,18 +162,23 @@ std::vector<VisibleGpus> visible_gpus(const World& world, const std::vector<Rank
 }
 
 /// Gives `world` this rank's GPU, or else the reason why the ranks cannot all have one.
-void choose_gpu(const std::vector<RankWithGpus>& ranks, World& world) {
+void choose_gpu(const Launch& launch, const std::vector<RankWithGpus>& ranks, World& world) {
   for (int rank = 0; rank < world.size; ++rank) {
     world.why_not_cuda = obstacle_text(ranks[rank].obstacle, rank);
     if (!world.why_not_cuda.empty()) return;
   }
   const std::vector<int> indices = assign_gpus(visible_gpus(world, ranks));
+  std::int64_t index = indices[world.rank];
   if (const auto without = std::ranges::find(indices, -1); without != indices.end()) {
-    world.why_not_cuda = concat("rank ", without - indices.begin(), " has no GPU of its own");
-    return;
+    if (!std::ranges::all_of(ranks, &RankWithGpus::may_share)) {
+      world.why_not_cuda = concat("rank ", without - indices.begin(),
+                                  " has no GPU of its own, and BYZCCL_SHARE_GPUS=1 is not set");
+      return;
+    }
+    pose_as_host(world.rank, launch.local_size == launch.size);
+    index = launch.local_rank.value_or(world.rank) % ranks[world.rank].gpus;
   }
-  world.device =
-      c10::Device(c10::DeviceType::CUDA, static_cast<c10::DeviceIndex>(indices[world.rank]));
+  world.device = c10::Device(c10::DeviceType::CUDA, static_cast<c10::DeviceIndex>(index));
 }
 
 }  // namespace
@@ -191,7 +197,7 @@ World init_process_group(const WorldOptions& options) {
               .size = launch.size};
   if (type == c10::DeviceType::CPU) return world;
   const std::vector<RankWithGpus> ranks = ranks_with_gpus(launch, world);
-  choose_gpu(ranks, world);
+  choose_gpu(launch, ranks, world);
   if (world.why_not_cuda.empty()) {
     // Otherwise torch's events would create a context on GPU 0.
     c10::impl::VirtualGuardImpl(c10::DeviceType::CUDA).setDevice(world.device);

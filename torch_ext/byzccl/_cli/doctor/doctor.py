@@ -35,6 +35,7 @@ ENVIRONMENT = {
     "BYZCCL_FUSED": "0: GPUs never reduce by fused kernels; or a table of when they do",
     "BYZCCL_MAX_CHANNELS": "limits the channels, and so the GPU memory, of byzccl's NCCL",
     "BYZCCL_NUM_THREADS": "threads of C++ programs; Python uses as many as torch",
+    "BYZCCL_SHARE_GPUS": "1: ranks that outnumber the GPUs share them",
     "BYZCCL_SHM": "0: CPU ranks of one host use TCP instead of shared memory",
     "LOCAL_WORLD_SIZE": 'ranks on each node, for ranks_per_voter="node"; torchrun sets it',
     "OMP_NUM_THREADS": "threads of torch; torchrun sets it to 1",

@@ -16,6 +16,7 @@ from matplotlib.figure import Figure
 
 from byzccl import attack as adversaries
 from byzccl._base.input_limits import MAX_RANKS, check_at_most
+from byzccl._base.machine import supports_cuda
 from byzccl._base.user_input import error_line, printable
 from byzccl._cli.views.html import Section, html, picture
 from byzccl._rules.local import explain
@@ -39,13 +40,17 @@ def main(args: argparse.Namespace) -> int:
     settings = DemoSettings(
         workers=args.workers, byzantine=args.byzantine, steps=args.steps, batch=args.batch,
         lr=args.lr, momentum=args.momentum, model=args.model, algorithm=args.algorithm,
-        seed=args.seed, data=args.data, evaluations=min(DemoSettings.evaluations, args.steps),
+        seed=args.seed, evaluations=min(DemoSettings.evaluations, args.steps), device=args.device,
+        data=f"fashion-mnist:{args.data_folder}" if args.data_folder else args.data,
     )  # fmt: skip
     if not 0 <= settings.byzantine < settings.workers or min(settings.steps, settings.batch) < 1:
         console.print("demo: needs 0 <= byzantine < workers, steps >= 1, batch >= 1", style="red")
         return 2
     if settings.seed < 0 or not settings.lr >= 0 or not settings.momentum >= 0:
         console.print("demo: seed, lr and momentum must not be negative", style="red")
+        return 2
+    if settings.device == "cuda" and not (torch.cuda.device_count() and supports_cuda()):
+        console.print("demo: --device cuda needs a GPU and a CUDA build of byzccl", style="red")
         return 2
     try:
         check_at_most("workers", settings.workers, MAX_RANKS)
@@ -106,9 +111,10 @@ def main(args: argparse.Namespace) -> int:
 def describe(settings: DemoSettings, dataset: str) -> str:
     """The experiment in a few sentences."""
     last = "rank is" if settings.byzantine == 1 else f"{settings.byzantine} ranks are"
+    where = "on GPUs, where byzccl uses NCCL" if settings.device == "cuda" else "over Gloo"
     return (
         f"{settings.workers} ranks train a small {settings.model.upper()} on {dataset} with "
-        f"DistributedDataParallel over Gloo. Each run takes {settings.steps} steps of SGD with "
+        f"DistributedDataParallel {where}. Each run takes {settings.steps} steps of SGD with "
         f"{settings.batch} images per rank (momentum {settings.momentum:g}, learning rate "
         f"{settings.lr:g} with linear decay, seed {settings.seed}). Under an attack, the last "
         f"{last} Byzantine: an attacker sees the honest gradients and sends a harmful one. "

@@ -94,6 +94,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--momentum", type=float, default=d.momentum)
     choice("--model", model.MODELS, d.model)
     choice("--data", ("auto", "fashion-mnist", "digits", "synthetic"), d.data)
+    add("--data-folder", type=user_path, help="the files of Fashion-MNIST, instead of Debian's")
+    choice("--device", ("cpu", "cuda"), d.device)
     add("--seed", type=int, default=d.seed)
     add("--out", type=user_path, default="demo-out", help="folder for the results")
     add("--json", action="store_true", help="print results.json, and the rest to standard error")

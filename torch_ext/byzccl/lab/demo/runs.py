@@ -39,6 +39,7 @@ class DemoSettings:
     seed: int = 1
     evaluations: int = 10
     data: str = "auto"
+    device: str = "cpu"
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ import os
 import time
 import warnings
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -18,6 +19,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl.ddp
+from byzccl._base.machine import take_gpu
 from byzccl.lab import adversary
 from byzccl.lab.data import CLASSES, Dataset
 from byzccl.lab.demo.runs import (
@@ -42,13 +44,17 @@ class Worker:
         self.settings = settings
         self.rank = dist.get_rank()
         self.shape = dataset.shape
+        self.device = torch.device("cpu")
+        if settings.device == "cuda":
+            self.device = take_gpu(self.rank, settings.workers)
         order = np.random.default_rng(settings.seed).permutation(len(dataset.train_labels))
         mine = order[self.rank :: settings.workers]  # an equal part of one random permutation
-        self.images = torch.from_numpy(dataset.train_images[mine])
-        self.labels = torch.from_numpy(dataset.train_labels[mine])
+        load = partial(torch.as_tensor, device=self.device)
+        self.images = load(dataset.train_images[mine])
+        self.labels = load(dataset.train_labels[mine])
         # The replicas are identical, so each rank evaluates only its part of the test set.
-        self.test_images = torch.from_numpy(dataset.test_images[self.rank :: settings.workers])
-        self.test_labels = torch.from_numpy(dataset.test_labels[self.rank :: settings.workers])
+        self.test_images = load(dataset.test_images[self.rank :: settings.workers])
+        self.test_labels = load(dataset.test_labels[self.rank :: settings.workers])
         self.counts = True  # whether this rank's model is evaluated
         self.side_group = cast(dist.ProcessGroup, dist.new_group(backend="gloo"))
         # This concerns the first layer's gradient, whose single channel has no meaningful stride.
@@ -65,7 +71,7 @@ class Worker:
         self, run: Run, progress: Progress, link: byzccl.attack.DefectiveCollectives
     ) -> DemoResult:
         settings = self.settings
-        model = build(settings.model, self.shape, settings.seed)
+        model = build(settings.model, self.shape, settings.seed).to(self.device)
         ddp = DistributedDataParallel(model)
         attacker = None
         if run.byzantine and adversary.on_gradient(run.attack):
@@ -85,7 +91,9 @@ class Worker:
         result = DemoResult(
             run.rule, run.attack, run.byzantine, settings.workers, faulty=run.faulty, link=run.link
         )
-        defect = byzccl.attack.DefectiveKernels(DEFECT_RATE, seed=settings.seed)
+        defect = byzccl.attack.DefectiveKernels(
+            DEFECT_RATE, seed=settings.seed, device=settings.device
+        )
         strikes = torch.zeros(settings.steps)
         stops = {settings.steps * k // settings.evaluations for k in range(settings.evaluations)}
         for step in range(settings.steps):
@@ -191,7 +199,7 @@ def record(result: DemoResult, report: byzccl.Report) -> None:
 
 def identical(model: nn.Module, counts: bool) -> bool:
     """Whether the parameters are bitwise identical on all ranks that pass counts=True."""
-    mine = torch.cat([p.detach().reshape(-1) for p in model.parameters()]).view(torch.int32)
+    mine = torch.cat([p.detach().reshape(-1) for p in model.parameters()]).view(torch.int32).cpu()
     limits = torch.iinfo(mine.dtype)
     low = mine.clone() if counts else torch.full_like(mine, limits.max)
     high = mine.clone() if counts else torch.full_like(mine, limits.min)
