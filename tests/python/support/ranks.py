@@ -36,6 +36,10 @@ from torch.distributed.distributed_c10d import _world
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 from torch.utils._pytree import tree_map_only
 
+_SHOW_STACKS = signal.SIGRTMAX
+_MOST_LIMITS = 5
+"""Ranks that spin in a hang can keep each other from the cores, so no run gets more limits."""
+
 
 def listeners_on(port: int) -> list[str]:
     """Returns the addresses at which this machine listens on a TCP port."""
@@ -164,12 +168,12 @@ def _run_body(
     return result
 
 
-def _attempt(rank: int, work: Callable[[int], Any], folder: Path, limit: float) -> None:
+def _attempt(rank: int, work: Callable[[int], Any], folder: Path) -> None:
     """Leaves the result of `work` in the folder, or ends the process after writing its error."""
     global _folder
     _folder = folder
     faulthandler.enable(sys.__stderr__)  # The stream of the fixture `capsys` has no descriptor.
-    faulthandler.dump_traceback_later(max(1.0, limit - 1), file=sys.__stderr__)
+    faulthandler.register(_SHOW_STACKS, sys.__stderr__)
     try:
         torch.set_num_threads(1)
         result = pickle.dumps(work(rank))
@@ -180,7 +184,6 @@ def _attempt(rank: int, work: Callable[[int], Any], folder: Path, limit: float) 
     except BaseException:
         (folder / f"error{rank}").write_text(traceback.format_exc())
         _exit(1)
-    faulthandler.cancel_dump_traceback_later()
 
 
 def _exit(status: int) -> NoReturn:
@@ -344,15 +347,16 @@ def run(
     """Returns the results of body(rank) on n ranks, each in a process of its own.
 
     A rank that raises, dies or does not end within `limit` seconds fails the test with its
-    traceback; ranks in `lost` are meant to die or hang, are killed at the end, and give None. With
-    `tcp` rank 0 hosts the store, otherwise it is a file. Without `init` there is no process group.
-    With `fresh` the ranks are never reused, so `body` may change their processes for good.
+    traceback. Time in which ranks wait for a core does not count. Ranks in `lost` are meant to
+    die or hang, are killed at the end, and give None. With `tcp` rank 0 hosts the store, otherwise
+    it is a file. Without `init` there is no process group. With `fresh` the ranks are never reused,
+    so `body` may change their processes for good.
     """
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         where = f"tcp://127.0.0.1:{free_port()}" if tcp else f"file://{folder}/store"
         work = partial(_run_body, n=n, body=body, where=where if init else None, lost=lost)
-        attempt = partial(_attempt, work=work, folder=folder, limit=limit)
+        attempt = partial(_attempt, work=work, folder=folder)
         if pool is not None and init and not (lost or tcp or fresh):
             failures = pool.run(n, attempt, limit, folder)
         else:
@@ -408,11 +412,25 @@ def _child_signals_kept() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
+def _seconds_without_core(pid: int) -> float:
+    """Returns how long a process's main thread has been runnable, but not running."""
+    statistics = Path(f"/proc/{pid}/schedstat")  # Some kernels keep none.
+    return int(statistics.read_text().split()[1]) / 1e9 if statistics.exists() else 0.0
+
+
 @_child_signals_kept()
 def _collect(pids: dict[int, int], limit: float, lost: Collection[int], folder: Path) -> list[str]:
     failures = []
-    deadline = time.monotonic() + limit
+    start, delayed_before = time.monotonic(), {p: _seconds_without_core(p) for p in pids.values()}
+    deadline = start + _MOST_LIMITS * limit
     running = dict(pids)
+
+    def is_late() -> bool:
+        if (taken := time.monotonic() - start) < limit:
+            return False
+        delays = (_seconds_without_core(pid) - delayed_before[pid] for pid in running.values())
+        return taken - sum(delays) > limit
+
     while set(running) - set(lost):
         for rank, pid in list(running.items()):
             done, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
@@ -430,8 +448,11 @@ def _collect(pids: dict[int, int], limit: float, lost: Collection[int], folder: 
                 failures.append(f"rank {rank}: {text}")
                 (folder / "failed").touch()
                 deadline = min(deadline, time.monotonic() + 3)
-        if time.monotonic() > deadline:
-            failures += [f"rank {rank}: did not end in time" for rank in set(running) - set(lost)]
+        if (late := set(running) - set(lost)) and (time.monotonic() > deadline or is_late()):
+            for rank in late:
+                failures.append(f"rank {rank}: did not end in time")
+                os.kill(running[rank], _SHOW_STACKS)
+                time.sleep(0.1)  # The stacks of the ranks must not mix.
             break
         if set(running) - set(lost):
             signal.sigtimedwait({signal.SIGCHLD}, 0.05)  # Another thread may take the signal.
