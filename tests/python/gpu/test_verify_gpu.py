@@ -100,6 +100,32 @@ def test_no_step_waits_for_its_stream_and_a_capture_is_left_alone():
     by_itself(body)
 
 
+def test_optimizer_state_on_its_way_to_the_host_is_not_read_too_early():
+    def to_host(tensor):
+        """torch's cache of pinned memory may hold anything."""
+        buffer = torch.full(tensor.shape, torch.nan, pin_memory=True)
+        return buffer.copy_(tensor, non_blocking=True)
+
+    def move(optimizer, where):
+        for state in optimizer.state.values():
+            state.update({key: where(each) for key, each in state.items() if each.dim()})
+
+    def body(_):
+        model = DistributedDataParallel(layers())
+        robust = byzccl.robustify(model, verify_every=2)
+        optimizer = torch.optim.AdamW(model.parameters())
+        optimizer.register_step_pre_hook(
+            lambda *_: move(optimizer, lambda each: each.cuda(non_blocking=True))
+        )
+        for _ in range(5):
+            train(model, optimizer)
+            torch.cuda._sleep(400_000_000)
+            move(optimizer, to_host)
+        assert robust.check_model() and robust.verdicts() == []
+
+    on_gpus(3, body)
+
+
 def test_a_gpu_is_named_and_its_operands_are_saved(tmp_path):
     def body(rank):
         model = DistributedDataParallel(layers())

@@ -9,6 +9,7 @@
 #include <unordered_map>
 
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/pinned.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"
 
 namespace byzccl::torch {
@@ -39,6 +40,7 @@ std::vector<at::Tensor> as_float_vectors(const at::Tensor& tensor) {
 }  // namespace
 
 at::Tensor digests(const std::vector<at::Tensor>& tensors) {
+  await_copies_to_host(tensors);
   std::unordered_map<at::Device, OnDevice> devices;
   std::vector<at::Tensor> alive;
   for (std::size_t i = 0; i < tensors.size(); ++i) {

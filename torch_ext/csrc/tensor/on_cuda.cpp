@@ -170,8 +170,12 @@ class LinkedCudaPart final : public CudaPart {
   }
 
   void record_current_stream(const at::Tensor& tensor) const override {
-    c10::cuda::CUDACachingAllocator::recordStream(
-        tensor.storage().data_ptr(), c10::cuda::getCurrentCUDAStream(tensor.device().index()));
+    const c10::DataPtr& memory = tensor.storage().data_ptr();
+    auto& allocator = *c10::cuda::CUDACachingAllocator::get();
+    // Only this allocator asserts that it knows the memory, which that of empty_like() violates.
+    if (memory.get_deleter() != allocator.raw_deleter() && allocator.name() == "cudaMallocAsync")
+      return;
+    allocator.recordStream(memory, c10::cuda::getCurrentCUDAStream(tensor.device().index()));
   }
 
   /// Any stream of torch's pool may be busy or under capture, so the copy gets a new one.

@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/pinned.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"
 
 namespace byzccl::torch {
@@ -82,6 +83,7 @@ GuardCounts UpdateGuard::counts() const {
 }
 
 std::vector<double> largest_magnitudes(const std::vector<at::Tensor>& tensors) {
+  await_copies_to_host(tensors);
   struct Listed {
     std::vector<VectorView> vectors;
     std::vector<std::size_t> places;
