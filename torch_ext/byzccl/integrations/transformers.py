@@ -252,12 +252,8 @@ class RobustCallback(TrainerCallback):
         **options: Any,
     ) -> None:
         """`watch` holds keywords for byzccl.watch. All others are those of byzccl.robustify."""
-        require(
-            trainer,
-            """_load_optimizer_and_scheduler _save_rng_state get_batch_samples
-            is_distributed_loading_by_transformers""",
-            "transformers",
-        )
+        needed = "_load_optimizer_and_scheduler _save_rng_state get_batch_samples"
+        require(trainer, needed, "transformers")
         self._trainer = trainer
         self._rule = rule
         self._options = {**options, "against": against}
@@ -310,7 +306,7 @@ class RobustCallback(TrainerCallback):
         model = self._trainer.model_wrapped
         if self.robust is None or model is not self._model:  # train() may reuse the wrapper
             self.robust, self._model = self._robustify(), model
-        if self._trainer.is_distributed_loading_by_transformers:
+        if _has_distributed_config(self._trainer):
             self._replicated = _ReplicatedParameters(model, self.robust)
         if self._trainer.accelerator is not self._accelerator:
             self._accelerator = self._trainer.accelerator
@@ -327,7 +323,7 @@ class RobustCallback(TrainerCallback):
         trainer = self._trainer
         has_peers = trainer.accelerator.num_processes > 1
         if has_peers and not _is_parallel(trainer):
-            if trainer.is_distributed_loading_by_transformers:
+            if _has_distributed_config(trainer):
                 raise unsupported(
                     "all ranks compute one gradient together, so a rule has nothing to compare. "
                     "Give DistributedConfig an fsdp_size or a dp_replicate_size of at least 3"
@@ -371,3 +367,8 @@ class RobustCallback(TrainerCallback):
             robust.load_state_dict(torch.load(file, "cpu", weights_only=True))
         except InvalidArgument as error:  # The model may have changed.
             _checkpoints.restart_state(robust, error, step)
+
+
+def _has_distributed_config(trainer: Trainer) -> bool:
+    """Returns whether transformers itself has distributed the model, which 5.17 cannot do."""
+    return bool(getattr(trainer, "is_distributed_loading_by_transformers", False))
