@@ -24,6 +24,7 @@ constexpr std::size_t kMostStoredParts = 4096;
 std::vector<std::string> keys_of_parts(const std::string& key, const std::string& value) {
   if (!value.starts_with(kIndexMark)) return {};
   std::istringstream index(value.substr(kIndexMark.size()));
+  index.imbue(std::locale::classic());
   std::size_t count = 0, hash = 0;
   if (!(index >> count >> hash) || count > kMostStoredParts) return {};
   std::vector<std::string> keys(count);
@@ -296,6 +297,7 @@ std::vector<int> StoreGather::conclude(const Merge& merge) {
   };
   StoreGather shared(*store_, topic_ + "/missing", rank_, size_);
   std::istringstream text(shared.compute_once(search_for_all, std::chrono::seconds(2)));
+  text.imbue(std::locale::classic());
   std::vector<int> absent;
   for (int rank = 0; text >> rank && rank >= 0 && rank < size_;) absent.push_back(rank);
   return absent;

@@ -6,6 +6,7 @@
 #pragma once
 
 #include <cstdint>
+#include <locale>
 #include <sstream>
 #include <stdexcept>
 #include <string>
@@ -94,10 +95,12 @@ class NcclError : public Error {
   using Error::Error;
 };
 
-/// Prints the arguments one after another into a string.
+/// Prints the arguments one after another into a string. It ignores the program's locale, because
+/// many of these texts are paths or keys, or are parsed again.
 template <class... Parts>
 std::string concat(const Parts&... parts) {
   std::ostringstream out;
+  out.imbue(std::locale::classic());
   (out << ... << parts);
   return out.str();
 }

@@ -4,6 +4,8 @@
 #include "csrc/faults/verdict.hpp"
 #include "csrc/base/printable.hpp"
 
+#include <byzccl/error.hpp>
+#include <locale>
 #include <string>
 #include <vector>
 
@@ -30,6 +32,19 @@ TEST_CASE("a verdict survives the store") {
     CHECK_FALSE(parse_verdict(text, 7).has_value());
   }
   CHECK_FALSE(parse_verdict("1 \n" + std::string(5000, 'a'), 7).has_value());
+}
+
+TEST_CASE("texts that are parsed again do not depend on the global locale") {
+  struct Grouped : std::numpunct<char> {
+    std::string do_grouping() const override { return "\3"; }
+    char do_decimal_point() const override { return ';'; }
+  };
+  const std::locale before = std::locale::global({std::locale::classic(), new Grouped});
+  const auto verdict = parse_verdict(to_text(Verdict{{1024}, "x"}), 2048);
+  const std::string path = concat("/proc/", 12345, "/", 0.5);
+  std::locale::global(before);
+  CHECK(verdict.value_or(Verdict()).suspects == Ranks{1024});
+  CHECK(path == "/proc/12345/0.5");
 }
 
 TEST_CASE("suspects come once each, ascending") {

@@ -135,6 +135,7 @@ std::optional<ArrivalSummary> ArrivalSummary::parse(const std::string& text, int
   ArrivalSummary summary;
   int number = 0;
   std::istringstream fields(text);
+  fields.imbue(std::locale::classic());
   fields >> number >> summary.culprit >> summary.store_host >> summary.ranks_per_voter >>
       summary.row_length >> summary.machine_bytes;
   const auto is_rank = [size](int rank) { return rank >= 0 && rank < size; };

@@ -202,6 +202,7 @@ std::uint64_t Call::signature() const {
 std::string Call::describe() const {
   constexpr std::size_t kShown = 4;
   std::ostringstream text;
+  text.imbue(std::locale::classic());
   Tensors all = tensors_in(operands);
   const at::Device device = all.front().device();
   std::erase_if(all, [](const auto& x) { return x.unsafeGetTensorImpl()->is_wrapped_number(); });

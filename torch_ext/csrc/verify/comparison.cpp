@@ -9,13 +9,13 @@
 #include <algorithm>
 #include <array>
 #include <bitset>
+#include <byzccl/error.hpp>
 #include <cmath>
 #include <cstddef>
 #include <cstdlib>
 #include <cstring>
 #include <iomanip>
 #include <limits>
-#include <sstream>
 
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"
@@ -123,10 +123,8 @@ void compute_references(const Product& product, const Difference* difference, in
 
 /// Returns a text such as "1.5 against 0.75, an error of 0.75".
 std::string two_values(double x, double y) {
-  std::ostringstream text;
-  text << std::setprecision(4) << x << " against " << y << ", an error of " << std::setprecision(2)
-       << std::abs(x - y);
-  return text.str();
+  return concat(std::setprecision(4), x, " against ", y, ", an error of ", std::setprecision(2),
+                std::abs(x - y));
 }
 
 }  // namespace
@@ -365,11 +363,9 @@ std::string Comparison::compare_samples(const Measurements& found) const {
   }
   const std::size_t counted = mantissas.count(), biased = std::ranges::max(too_small_and_large);
   if (counted < 24 || 8 * biased < 7 * counted) return "";
-  std::ostringstream text;
-  text << "is too " << (errors > 0 ? "large" : "small") << " in " << biased << " of " << counted
-       << " elements that were computed in float64, by " << std::setprecision(2)
-       << 100 * std::abs(errors) / static_cast<double>(counted) << " % on average";
-  return text.str();
+  return concat("is too ", errors > 0 ? "large" : "small", " in ", biased, " of ", counted,
+                " elements that were computed in float64, by ", std::setprecision(2),
+                100 * std::abs(errors) / static_cast<double>(counted), " % on average");
 }
 
 }  // namespace byzccl::torch::verify
