@@ -32,7 +32,8 @@ struct Serializer<std::optional<T>, void> {
 
 /// Returns one line of ASCII. NaN and infinity become null, and invalid UTF-8 is replaced.
 std::string json_text(const Json& json);
-/// Returns null unless `text` is JSON of a moderate depth, so it may come from a hostile rank.
+/// Returns null unless `text` is JSON with at most 64 levels and no repeated key. Its time is
+/// proportional to the text, which may therefore come from a hostile rank.
 Json parse_json(std::string_view text);
 /// Returns the value under `key`, or null if `object` has none or is no object.
 const Json& field(const Json& object, std::string_view key);

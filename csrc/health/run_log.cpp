@@ -248,7 +248,11 @@ void RunLog::deliver_mail() {
 }
 
 void RunLog::receive(const std::string& text) {
+  // Writing an entry searches it for each of its keys.
+  constexpr std::size_t kMostBytes = std::size_t{1} << 20, kMostFields = 1024;
+  if (text.size() > kMostBytes) return;
   Json sent = parse_json(text);
+  if (sent.size() > kMostFields) return;
   const Json event = field(sent, "event");
   if (!accepts_entries_ || !event.is_string() || !is_event_of_subgroup(event.get<std::string>())) {
     if (const std::optional<Json> fields = warnings_.receive(sent)) write("warning", *fields);

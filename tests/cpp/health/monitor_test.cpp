@@ -97,6 +97,19 @@ TEST_CASE("a malformed state is refused") {
   CHECK(parse_json(std::string(100'000, '[') + std::string(100'000, ']')).is_null());
 }
 
+TEST_CASE("parsed JSON keeps its values and the order of its keys, or is null") {
+  const std::string text = R"({"b":[1,-2,0.5,{},[],null,true],"a":{"z":"x","y":[["k",3]]}})";
+  CHECK(json_text(parse_json(text)) == text);
+  CHECK(parse_json(std::string(64, '[') + std::string(64, ']')).is_array());
+  CHECK(parse_json(std::string(65, '[') + std::string(65, ']')).is_null());
+  for (const char* const bad : {"", "[1] 2", R"({"a":1,"a":2})", R"({"a":1)"})
+    CHECK(parse_json(bad).is_null());
+  std::string wide = "{";  // A search for each key would take minutes.
+  for (int key = 0; key < 300'000; ++key) wide += concat('"', key, "\":{},");
+  wide.back() = '}';
+  CHECK(parse_json(wide).size() == 300'000);
+}
+
 TEST_CASE("any thread may warn while the steps go on, and the log rotates") {
   constexpr int kThreads = 3, kWarnings = 50;
   const Folder folder;
