@@ -5,6 +5,7 @@ import copy
 import io
 import math
 from contextlib import nullcontext
+from itertools import product
 
 import pytest
 import torch
@@ -85,6 +86,17 @@ def test_data_that_has_changed_for_good_loses_one_update_even_in_a_rarely_used_l
         for each in guarded, plain:
             each(1e3 * batch(step))
     assert torch.equal(statistics(guarded), statistics(plain))
+
+
+@pytest.mark.parametrize(("period", "undone"), [(8, [0]), (300, [0]), (1002, [0, 1, 2])])
+def test_a_growth_that_recurs_stays(period, undone):
+    guarded, plain = guarded_and_plain()
+    for rare in range(3):
+        for each in [guarded] if rare in undone else [guarded, plain]:
+            each(1e3 * batch(rare))
+        assert torch.equal(statistics(guarded), statistics(plain))
+        for step, each in product(range(period - 1), (guarded, plain)):
+            each(batch(step))
 
 
 @pytest.mark.parametrize("steps", [1, SETTLED])
@@ -173,7 +185,7 @@ def wrapped(kind):
     return net, ddp, ddp.forward if kind == "forward" else ddp
 
 
-def check_training(rank, kind, faults=FAULTS):
+def check_training(rank, kind, faults=("nan", "huge", "nan")):
     (net, model, run), (plain, plain_model, run_plain) = wrapped(kind), wrapped(kind)
     byzccl.robustify(model, "median")
     byzccl.robustify(plain_model, "median", enforce=False)

@@ -35,6 +35,8 @@ constexpr double kRuinousGrowth = 10;
 constexpr double kAbsurdGrowth = 1000;
 /// A step may pass one bad batch through a layer several times, as for two views of a picture.
 constexpr std::int64_t kMostRefusals = 4;
+/// A growth within so many updates of another one recurs, and so belongs to the data.
+constexpr std::int64_t kUpdatesUntilIsolated = 1000;
 constexpr double kInfinity = std::numeric_limits<double>::infinity();
 /// The variance of a layer without input decays to 0. Its return to the initial 1 is no damage.
 constexpr double kLeastScale = 1 / kRuinousGrowth;
@@ -118,6 +120,7 @@ class RunningStatistics::Layers {
     layer_of_ = tensor_of_.div(width, "floor");
     updates_ = at::zeros({layers}, integers);
     refusals_ = at::zeros({layers}, integers);
+    since_growth_ = at::full({layers}, kUpdatesUntilIsolated, integers);
     scales_ = at::zeros({layers, width}, integers.dtype(at::toOpMathType(kept_.scalar_type())));
     growth_ = at::full({layers, 1}, kInfinity, scales_.options());
     initial_ = at::zeros({width}, scales_.options());
@@ -137,6 +140,7 @@ class RunningStatistics::Layers {
     kept_.copy_(old.kept_);
     updates_.copy_(old.updates_);
     refusals_.copy_(old.refusals_);
+    since_growth_.copy_(old.since_growth_);
     growth_.copy_(old.growth_);
     scales_.copy_(old.scales_);
   }
@@ -144,10 +148,7 @@ class RunningStatistics::Layers {
   void remember(const StatisticsGroup& group) {
     kept_.copy_(concatenate(group));
     if (!has_pairs_) return;
-    growth_.view(-1)
-        .fill_(kRuinousGrowth)
-        .masked_fill_(updates_ < kSettlingUpdates, kAbsurdGrowth)
-        .masked_fill_(refusals_ >= kMostRefusals, kInfinity);
+    growth_.view(-1).fill_(kRuinousGrowth).masked_fill_(updates_ < kSettlingUpdates, kAbsurdGrowth);
   }
 
   void undo_damage(const StatisticsGroup& group, bool limits_growth) {
@@ -188,8 +189,13 @@ class RunningStatistics::Layers {
     // Only the passes that update a layer count for it, because a model may use it rarely.
     const at::Tensor is_updated = (after != before).any(1) > is_broken;
     updates_.add_(is_updated).masked_fill_(has_grown, kSettlingUpdates - 1);
-    refusals_.add_(has_grown).masked_fill_(is_updated > has_grown, 0);
-    at::Tensor is_ruined = is_broken.logical_or(has_grown);
+    at::Tensor is_ruined =
+        (refusals_ < kMostRefusals).logical_and_(has_grown).logical_or_(is_broken);
+    since_growth_.add_(is_updated).masked_fill_(has_grown, 0);
+    // An ordinary update uses up the refusals, until the last growth is long past.
+    refusals_.add_(has_grown)
+        .masked_fill_(is_updated > has_grown, kMostRefusals)
+        .masked_fill_(since_growth_ >= kUpdatesUntilIsolated, 0);
     at::where_out(scales_, is_ruined.unsqueeze(1), before, after);
     return is_ruined;
   }
@@ -200,7 +206,8 @@ class RunningStatistics::Layers {
   at::Tensor tensor_of_;           // [elements]
   at::Tensor layer_of_;            // [elements]
   at::Tensor updates_;             // [layers]; after a growth, it lacks one to be settled
-  at::Tensor refusals_;            // [layers] the growths in a row that were undone
+  at::Tensor refusals_;            // [layers] from kMostRefusals on, a growth stays
+  at::Tensor since_growth_;        // [layers] updates
   at::Tensor growth_;              // [layers, 1] the largest that this pass may cause
   at::Tensor initial_;             // [tensors of a layer] the scales of a new layer
   at::Tensor scales_;              // [layers, tensors of a layer] after the last pass

@@ -23,8 +23,8 @@ struct StatisticsGroup;
 ///
 /// A layer gets its previous values back if they were finite and no longer are. Once it has seen
 /// data, it also does if its largest standard deviation or mean has grown tenfold and beyond 1. In
-/// its first ten updates and after such a growth, that factor is 1,000. The fifth growth in a row
-/// stays, because the data have changed for good.
+/// its first ten updates and after such a growth, that factor is 1,000. Only an isolated growth is
+/// undone: the fifth in a row stays, and so does one that recurs within 1,000 updates.
 ///
 /// It neither communicates nor waits for a device, and its number of operators does not depend on
 /// the number of layers. A CUDA graph can capture it, and autograd does not see its writes.
