@@ -270,7 +270,6 @@ void Reporter::keep(const Warning& warning) {
 }
 
 void Reporter::record_warning(const Warning& warning) {
-  if (warning.code == "reduction-bypassed") has_seen_bypass_ = true;
   keep(warning);
   // Until the first step, byzccl.watch() may still replace the log or its start entry.
   if (has_steps_ || log_->has_started() || !message_of(warning.code).alarm.empty())

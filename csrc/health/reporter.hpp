@@ -102,8 +102,6 @@ class Reporter {
   void record_warning(const Warning& warning);
   /// Like record_warning(), for an exception. If it blames the log's writer, this rank may follow.
   void record_failure(const Warning& failure);
-  /// Whether this rank has warned that an update has bypassed the reduction, as under local SGD.
-  bool has_seen_bypass() const { return has_seen_bypass_; }
 
   /// Returns the text of a notice, in the host's language and with the advice on checkpoints.
   Warning worded(const Notice& notice) const;
@@ -137,7 +135,6 @@ class Reporter {
   std::optional<std::int64_t> failed_at_;  // the last step before an exception
   std::atomic<bool> has_steps_ = false;
   std::atomic<bool> has_ended_ = false;  // The store may then have gone.
-  std::atomic<bool> has_seen_bypass_ = false;
   bool has_failed_to_open_ = false;
 };
 

@@ -563,7 +563,6 @@ class Record:
     def verdicts(self) -> tuple[Verdict, ...]: ...
 
 class Reporter:
-    has_seen_bypass: Final[bool]
     heartbeat: float
     log: Final[RunLog]
     checks: Final[int]

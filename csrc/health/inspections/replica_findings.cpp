@@ -130,12 +130,6 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check,
   const std::map<int, std::int64_t> before = std::exchange(damaged_since_, {});
   const int resumptions = monitor.record().resumptions();
   if (std::exchange(resumptions_, resumptions) != resumptions) repairs_.clear();
-  // A fault changes one parameter of equal replicas. A healthy program may let them drift apart,
-  // as with stochastic rounding, or with a layer that each rank initializes from its first batch.
-  if (outcome.unequal.empty() || !were_equal_.has_value())
-    were_equal_ = outcome.unequal.empty() || check.is_final;
-  const bool is_like_fault =
-      were_equal_ == true && outcome.unequal.size() == 1 && !outcome.has_bypass;
   Findings found;
   if (outcome.is_partial) found.emplace_back(NotCovered{kUncomparedTensors});
   for (const Difference& difference : outcome.findings) {
@@ -156,7 +150,9 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check,
       if (kind == kDamaged) failed.ranks.push_back(rank);
       found.emplace_back(std::move(failed));
     }
-    bool is_ruin = kind == kTie && (is_like_fault || monitor.settings().counts_unproven_damage());
+    // Without a majority nothing proves a fault. A healthy program may let its replicas drift
+    // apart, as with stochastic rounding, or with a layer that each rank fills from its own batch.
+    bool is_ruin = kind == kTie && monitor.settings().counts_unproven_damage();
     if (kind == kDamaged) {
       const std::int64_t since = damaged_since_[rank] =
           before.contains(rank) ? before.at(rank) : step;

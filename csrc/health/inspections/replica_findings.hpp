@@ -5,7 +5,6 @@
 
 #include <cstdint>
 #include <map>
-#include <optional>
 #include <set>
 #include <string>
 #include <utility>
@@ -60,8 +59,6 @@ class ReplicaFindings {
   Confirmation confirmation_;
   std::set<std::pair<Difference::Kind, int>> lasting_;  // the last check's kinds with their ranks
   std::set<int> rounded_;
-  // In some check. If the first one is final, nothing says that they ever were not.
-  std::optional<bool> were_equal_;
   // By rank: the first of the checks in a row that have found its replica damaged.
   std::map<int, std::int64_t> damaged_since_;
   std::map<int, Repairs> repairs_;  // by rank

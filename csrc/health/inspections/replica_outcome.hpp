@@ -55,8 +55,6 @@ struct ReplicaOutcome {
   /// It tells the store's keys of this check from those of any other, also of an earlier run.
   std::string nonce = {};
   bool is_partial = false;  ///< whether some rank holds tensors that are compared with no replica
-  /// As Reporter::has_seen_bypass() on any rank. Replicas may then differ by design.
-  bool has_bypass = false;
   /// Whether a damaged replica is to get several parameters, and at least half of those compared.
   bool is_broad = false;
 
@@ -65,6 +63,6 @@ struct ReplicaOutcome {
   }
 };
 BYZCCL_JSON_FIELDS(ReplicaOutcome, findings, repairs, unequal, split, own_state, nonce, is_partial,
-                   has_bypass, is_broad)
+                   is_broad)
 
 }  // namespace byzccl::health

@@ -101,8 +101,8 @@ def test_the_program_may_repair_a_replica_until_the_check_after_the_warning(rank
 
 
 @on_ranks(2, limit=120)
-def test_split_replicas_stop_the_job_until_it_loads_a_checkpoint(rank):
-    robust, _ = (job := Ddp()).monitored("robustify", 4, **POLICY)
+def test_split_replicas_stop_a_strict_job_until_it_loads_a_checkpoint(rank):
+    robust, _ = (job := Ddp()).monitored("robustify", 4, on_fault="raise")
     job.train(3)
     saved = [(x, copy.deepcopy(x.state_dict())) for x in (job.net, job.optimizer, robust)]
     job.net[0].weight.data[0, 0] += rank

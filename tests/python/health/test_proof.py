@@ -112,8 +112,8 @@ def test_a_flip_beside_the_noise_is_repaired(rank, value):
 
 
 @on_ranks(3, limit=120)
-def test_a_split_beside_the_noise_stops_the_job(rank):
-    robust, _ = (job := Ddp()).monitored("robustify", 4, **POLICY)
+def test_a_split_beside_the_noise_stops_a_strict_job(rank):
+    robust, _ = (job := Ddp()).monitored("robustify", 4, on_fault="raise")
     train_with_noise(job, 7)
     job.net[0].weight.data[0, 0] += rank
     with pytest.raises(DamagedModelError, match=r"replicas-split.* 0\.weight \("):
@@ -122,8 +122,8 @@ def test_a_split_beside_the_noise_stops_the_job(rank):
 
 
 @on_ranks(2, limit=120)
-def test_a_split_stops_a_job_whose_updates_are_not_seen(rank):
-    (job := Ddp()).monitored("robustify", 4, **POLICY)
+def test_a_split_stops_a_strict_job_whose_updates_are_not_seen(rank):
+    (job := Ddp()).monitored("robustify", 4, on_fault="raise")
     job.update = lambda: None
     job.train(2)  # The first check finds the replicas equal.
     job.net[0].weight.data[0, 0] += rank

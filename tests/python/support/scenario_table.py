@@ -225,8 +225,19 @@ DAMAGED_MODELS = [
     row("repair-under-a-named-rule", CHECKS | {"rule": "guarded_mean(f=1)"}, SHIFTED_REPLICA),
     row("repair-against-attackers", ATTACKERS, SHIFTED_REPLICA),
     row(
-        "split-replicas",
+        "split-replicas-stop-nothing",
         CHECKS,
+        run(
+            23,
+            Event("shift_weight", 7, value=0.01),
+            warnings={"replicas-split": ()},
+            clean=5,
+            are_equal=False,
+        ),
+    ),
+    row(
+        "split-replicas",
+        CHECKS | RAISE,
         run(
             23,
             Event("shift_weight", 7, value=0.01),

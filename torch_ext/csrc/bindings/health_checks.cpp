@@ -145,7 +145,6 @@ health::ReplicaOutcome outcome_of(py::handle out) {
           .unequal = out.attr("unequal").cast<health::Unequal>(),
           .nonce = out.attr("nonce").cast<std::string>(),
           .is_partial = out.attr("is_partial").cast<bool>(),
-          .has_bypass = out.attr("has_bypass").cast<bool>(),
           .is_broad = out.attr("is_broad").cast<bool>()};
 }
 

@@ -269,7 +269,6 @@ void bind_reporter(py::module_& m) {
       .def("start_log", &Reporter::start_log)
       .def("begin_findings", &Reporter::begin_findings, py::arg("step"))
       .def("end_findings", &Reporter::end_findings, py::arg("step"))
-      .def_property_readonly("has_seen_bypass", &Reporter::has_seen_bypass)
       .def(
           "tell", [](Reporter& x, const py::object& notice) { return x.tell(notice_of(notice)); },
           py::arg("notice"))

@@ -170,7 +170,7 @@ ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monit
   has_masters_ = std::ranges::any_of(rows, &Row::is_master);
   details = health::json_text({{"rows", std::move(listed)}, {"ruined", ruined}});
   return {monitor.ranks().speaks() ? draw_nonce() : "", verify::hash_of_text(bits.bytes),
-          verify::hash_of_text(details), is_partial, monitor.reporter().has_seen_bypass()};
+          verify::hash_of_text(details), is_partial};
 }
 
 ReplicaInspection::Merged ReplicaInspection::merge(const health::Monitor& monitor,
@@ -182,7 +182,6 @@ ReplicaInspection::Merged ReplicaInspection::merge(const health::Monitor& monito
     by_part[rank % parts_][rank] = report;
     if (out.nonce.empty()) out.nonce = report->nonce;
     out.is_partial |= report->is_partial;
-    out.has_bypass |= report->has_bypass;
   }
   if (out.nonce.empty()) out.nonce = draw_nonce();
   bool is_complete = true;

@@ -35,7 +35,6 @@ class ReplicaInspection {
     std::int64_t bits = 0;  ///< a hash of the checksums
     std::int64_t rows = 0;  ///< a hash of the details
     bool is_partial = false;
-    bool has_bypass = false;
   };
   /// It is empty if the details of a replica have not arrived.
   using Merged = std::optional<Outcome>;
@@ -97,6 +96,6 @@ class ReplicaInspection {
   std::optional<RepairPlan> repair_;
   std::int64_t damaged_replicas_ = 0;
 };
-BYZCCL_JSON_FIELDS(ReplicaInspection::Report, nonce, bits, rows, is_partial, has_bypass)
+BYZCCL_JSON_FIELDS(ReplicaInspection::Report, nonce, bits, rows, is_partial)
 
 }  // namespace byzccl::torch::replicas

@@ -214,7 +214,6 @@ class ReplicaComparison(Inspection):
             "nonce": os.urandom(8).hex() if monitor.ranks.speaks() else "",
             "labels": hashes,
             "partial": bool(every) and is_partial,
-            "bypass": monitor.reporter.has_seen_bypass,
             "in pass": step == self.step_in_pass,
             DETAILS: details,
         }
@@ -224,7 +223,6 @@ class ReplicaComparison(Inspection):
         for rank, report in reports.items():
             out.nonce = report["nonce"] or out.nonce  # In a probe, every rank merges.
             out.is_partial |= report["partial"]
-            out.has_bypass |= report["bypass"]
             out.is_in_pass |= report["in pass"]
             for label in report["labels"]:
                 labels[label][rank] = report

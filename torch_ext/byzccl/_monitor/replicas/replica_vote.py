@@ -67,8 +67,6 @@ class Outcome:
     """Whether some rank holds tensors that are compared with no replica."""
     is_in_pass: bool = False
     """Whether the parameters were read in a forward pass, and can be read after an update."""
-    has_bypass: bool = False
-    """Whether some rank has made an update without a reduction."""
     is_broad: bool = False
     """Whether a damaged replica is to get several parameters, and at least half of its own."""
 
