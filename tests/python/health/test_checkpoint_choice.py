@@ -41,11 +41,16 @@ def around_the_fault(folder, log):
     "log", sorted(RELEASED.glob("*/*.jsonl")), ids=lambda log: f"{log.parent.name}-{log.stem}"
 )
 def test_the_logs_of_earlier_releases_give_the_same_choice_at_any_time(tmp_path, log):
-    times = sorted({json.loads(line)["time"] for line in log.read_text().splitlines()})
+    entries = [json.loads(line) for line in log.read_text().splitlines()]
+    times = sorted({entry["time"] for entry in entries})
     statuses = [status(tmp_path, log, time + 1e-4) for time in (times[0] - 1, *times)]
     assert statuses[0] == "unchecked"
     if log.stem == "incident":
-        assert statuses[-1] == "may be damaged"
+        checks = [entry for entry in entries if entry["event"] == "check"]
+        failed = next(entry["time"] for entry in checks if not entry["passed"])
+        assert status(tmp_path, log, failed + 1e-4) == "may be damaged"
+        # Since 0.9.0, a check passes again once the faulty device's gradient is excluded.
+        assert statuses[-1] == ("unchecked" if checks[-1]["passed"] else "may be damaged")
 
 
 DAMAGE = {
