@@ -16,7 +16,7 @@ from gpu import LIMIT, NEEDS_EMULATOR
 from ranks import free_port, run
 
 ROOT = Path(__file__).resolve().parents[3]
-NO_CUDA = "all ranks use the CPU, because this byzccl has no CUDA support"
+NO_CUDA = "ranks use the CPU, because this byzccl has no CUDA support"
 
 pytestmark = NEEDS_EMULATOR
 

@@ -60,24 +60,26 @@ def choose_device() -> torch.device:
 
     That is the GPU of its local rank, if this host has a GPU for each rank and byzccl supports
     CUDA. With BYZCCL_SHARE_GPUS=1, several ranks may have the same GPU, which is slow, but runs the
-    real CUDA code. Otherwise it is the CPU, and rank 0 warns if it sees a GPU. Call it before
-    init_process_group().
+    real CUDA code. Otherwise it is the CPU, with a warning if there are GPUs. Each host decides for
+    itself. Call it before init_process_group().
     """
     launch, gpus = _C.read_launch(), torch.cuda.device_count()
     if gpus == 0:
         return torch.device("cpu")
-    local_size = launch.local_size or 1
+    # srun then shows a task only its own GPUs, which only torchrun divides further.
+    has_own = "SLURM_GPUS_PER_TASK" in os.environ and "LOCAL_WORLD_SIZE" not in os.environ
+    local_size = 1 if has_own else launch.local_size or 1
     if not supports_cuda():
         reason = "this byzccl has no CUDA support (see `byzccl doctor`)"
     elif local_size > gpus and not _C.may_share_gpus():
-        reason = f"rank {gpus} has no GPU of its own, and BYZCCL_SHARE_GPUS=1 is not set"
+        reason = f"they see only {gpus} GPU(s), and BYZCCL_SHARE_GPUS=1 is not set"
     else:
         if local_size > gpus:
             _C.pose_as_host(launch.rank, local_size == launch.size)
         torch.cuda.set_device((launch.local_rank or 0) % gpus)
         return with_index(torch.device("cuda"))
-    if launch.rank == 0:
-        warnings.warn(f"byzccl: all ranks use the CPU, because {reason}.", stacklevel=2)
+    if not launch.local_rank:
+        warnings.warn(f"byzccl: this host's ranks use the CPU, because {reason}.", stacklevel=2)
     return torch.device("cpu")
 
 

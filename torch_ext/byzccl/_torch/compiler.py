@@ -161,7 +161,7 @@ def _keep_out_of_cuda_graphs(operator: str) -> bool:
 
     The tag `cudagraph_unsafe` would do so, but Inductor does not see it on an ordered operator.
     """
-    config = sys.modules.get("torch._inductor.config")
+    config: Any = sys.modules.get("torch._inductor.config")
     has_graphs = config is not None and bool(config.triton.cudagraphs)
     if _backend_name() == "cudagraphs" or (config and has_graphs and not config.graph_partition):
         raise InvalidArgument(

@@ -252,8 +252,11 @@ class RobustCallback(TrainerCallback):
         **options: Any,
     ) -> None:
         """`watch` holds keywords for byzccl.watch. All others are those of byzccl.robustify."""
-        needed = "_load_optimizer_and_scheduler _save_rng_state get_batch_samples"
-        require(trainer, needed, "transformers")
+        require(
+            trainer,
+            "_load_optimizer_and_scheduler _save_rng_state get_batch_samples",
+            "transformers",
+        )
         self._trainer = trainer
         self._rule = rule
         self._options = {**options, "against": against}
