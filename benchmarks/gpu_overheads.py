@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Prints the GPU memory that robustify takes, and the host's time for launching a reduction.
+"""Prints the host's time for launching a reduction on GPUs, beside that of torch.
 
     python -m benchmarks.gpu_overheads
 
@@ -20,42 +20,12 @@ from statistics import mean, median
 
 import torch
 import torch.distributed as dist
-from torch import nn
 
 import byzccl
-from benchmarks.gpu_steps import data_parallel, join_nccl
-from benchmarks.harness.ranks import launch, own_normal
+from benchmarks.gpu_steps import join_nccl
+from benchmarks.harness.ranks import launch
 
 WIDTH = 16
-
-
-def free_mebibytes() -> int:
-    """No rank allocates meanwhile, because ranks may share a GPU."""
-    torch.cuda.synchronize()
-    torch.cuda.empty_cache()
-    dist.barrier()
-    free, _ = torch.cuda.mem_get_info()
-    dist.barrier()
-    return free >> 20
-
-
-def free_memory(wrapper: str, against: str) -> str:
-    """The model is tiny, so the difference is what any job pays. It needs new processes."""
-    group = join_nccl()
-
-    def new_model() -> nn.Module:
-        return data_parallel(wrapper, nn.Linear(WIDTH, WIDTH).cuda(), [], group)
-
-    def train(model: nn.Module) -> None:
-        for x in own_normal(3, 4, WIDTH).cuda():
-            model(x).square().mean().backward()
-
-    train(new_model())  # Torch's own communicator and cuBLAS allocate on first use.
-    model, before = new_model(), free_mebibytes()
-    byzccl.robustify(model, against=against, verify_every=0)
-    after = free_mebibytes()
-    train(model)
-    return f"{before:,} MiB before robustify, {after:,} after it, {free_mebibytes():,} in training"
 
 
 @contextmanager
@@ -103,10 +73,7 @@ def main() -> None:
     if (gpus := torch.cuda.device_count()) == 0:
         parser.error("torch finds no GPU")
     ranks, cores = max(3, gpus), len(os.sched_getaffinity(0))
-    print(f"{ranks} ranks on {gpus} GPU(s) and {cores} cores; ranks on one GPU share its memory")
-    for wrapper, against in ("DDP", "faults"), ("FSDP2", "faults"), ("DDP", "attackers"):
-        found = launch(ranks, partial(free_memory, wrapper, against))
-        print(f"free memory, {wrapper}, {against}: {found}", flush=True)
+    print(f"{ranks} ranks on {gpus} GPU(s) and {cores} cores")
     for state, count in ("idle", 0), ("busy", cores):
         with busy_cores(count):
             times = launch(ranks, partial(launch_times, turns))

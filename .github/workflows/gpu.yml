@@ -20,14 +20,7 @@ jobs:
       - uses: actions/checkout@v4
       # Without a GPU the suite would pass on the emulator.
       - run: nvidia-smi
-      - id: build
-        run: make package BYZCCL_CUDA=ON
-      - run: >-
-          mkdir -p out/gpu &&
-          .venv/bin/torchrun --standalone --nproc-per-node gpu
-          -m byzccl doctor --selftest --out out/gpu/selftest.json
-      - if: ${{ !cancelled() && steps.build.outcome == 'success' }}
-        run: make gpu-suite ARGS="--torch --budget 3600"
+      - run: make gpu-report ARGS=all
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v4
         with:

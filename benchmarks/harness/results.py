@@ -64,7 +64,9 @@ def failure(failed: bool, message: str) -> Row:
     return {"error_occurred": True, "error_message": message} if failed else {}
 
 
-def _commit() -> str:
+def commit() -> str:
+    if (of_bundle := ROOT / "COMMIT").exists():
+        return of_bundle.read_text()
     command = ["git", "-C", str(ROOT), "describe", "--always", "--dirty"]
     try:
         return subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL).strip()
@@ -87,5 +89,5 @@ def machine() -> Context:
         torch=torch.__version__,
         python=platform.python_version(),
         byzccl=byzccl.__version__,
-        commit=_commit(),
+        commit=commit(),
     )

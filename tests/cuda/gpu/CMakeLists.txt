@@ -13,6 +13,5 @@ target_compile_options(gpu_test_main PRIVATE -O0)
 add_executable(gpu_tests ${files})
 compile_as_tests(gpu_tests gpu_test_main byzccl_cuda CUDA::cudart)
 add_dependencies(quick_tests gpu_tests)
-# The path is relative, so that the copy of this folder in `make gpu-bundle` runs elsewhere.
-add_file_tests(./gpu_tests SUFFIX _gpu FILES ${files} LABELS gpu
+add_file_tests(gpu_tests SUFFIX _gpu FILES ${files} LABELS gpu
   PROPERTIES TIMEOUT 120 SKIP_RETURN_CODE 77 ENVIRONMENT BYZCCL_ALL_CASES=1)

@@ -30,7 +30,7 @@ def test_links_resolve(page):
 
 def test_messages_docstrings_and_comments_name_pages_that_exist() -> None:
     texts = {folder: sources(folder) for folder in FOLDERS}
-    for name in ("CHANGELOG.md", "Makefile", "benchmarks/gpu_suite", "docs/reference/messages.md"):
+    for name in ("CHANGELOG.md", "Makefile", "docs/reference/messages.md"):
         texts[name] = (ROOT / name).read_text()
     for place, text in texts.items():
         joined = re.sub(r'"\n *f?"', "", text)  # A message may continue in the next literal.

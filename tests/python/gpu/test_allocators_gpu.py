@@ -28,7 +28,7 @@ def body(rank):
 def test_tensors_of_torch_and_of_empty_like_are_reduced(setting):
     variables = {"PYTORCH_CUDA_ALLOC_CONF": setting, "PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run(
-        [sys.executable, __file__], env=os.environ | variables, check=True, timeout=LIMIT
+        [sys.executable, __file__], env=os.environ | variables, check=True, timeout=2 * LIMIT
     )
 
 

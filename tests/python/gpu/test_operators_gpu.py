@@ -25,8 +25,8 @@ DTYPES = sized((torch.float16, torch.bfloat16, torch.float32, torch.float8_e4m3f
 ON_EMULATOR = ("mm", "tanh", "softmax")
 # Their later samples choose other kernels, such as flash attention.
 WITH_MANY_KERNELS = re.compile("attention|conv|batch_norm|mm$")
-SWEEP_SECONDS = 1000
-"""The GPU report gives this file 1,200 s, and the results must be printed before that."""
+SWEEP_SECONDS = 480
+"""The GPU report gives this file 530 s, and the results must be printed before that."""
 
 
 def table_of_operators() -> set[str]:

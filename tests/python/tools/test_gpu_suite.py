@@ -1,9 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""What the GPU report says when a part fails. Scripts stand in for the compiler and the GPUs."""
+"""How the GPU suite runs and reports its steps, for which shell commands stand in."""
 
 import json
-import os
-import re
 import shutil
 import subprocess
 import sys
@@ -11,86 +9,92 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.gpu_suite import report, runner
+from benchmarks.gpu_suite.parts import CANNOT_FUSE, PARTS, Host
+from benchmarks.gpu_suite.runner import Step
 from pages import ROOT
 
-PERF = "build-gpu/benchmarks/byzccl_all_reduce_perf"
+
+def shell(name, script, seconds=60, processes=1, **more):
+    return Step(name, ["sh", "-c", script], seconds, processes, **more)
 
 
-def report(folder: Path, scripts: dict[str, str], *options: str) -> tuple[int, dict[str, str]]:
-    """Runs the suite on two GPUs. Returns its status and the result of each step and question."""
-    healthy = {"bin/nvidia-smi": "echo GPU 0; echo GPU 1"} | dict.fromkeys(
-        ["bin/cmake", "bin/ctest", "bin/python3", "build-gpu/benchmarks/byzccl_gpu_bench", PERF], ""
+def run(folder, *steps, seconds=600):
+    """Returns the result of each step, and the report."""
+    outcomes = list(runner.run(steps, folder, folder, seconds, cores=2))
+    report.write(folder, "a GPU", outcomes, len(steps))
+    results = json.loads((folder / "report.json").read_text())["steps"]
+    return results, (folder / "report.md").read_text()
+
+
+@pytest.mark.quick
+def test_untimed_steps_run_side_by_side_and_a_timed_one_alone(tmp_path):
+    meet = "touch {0}; until [ -e {1} ]; do sleep 0.01; done; sleep 0.2; touch {0}-done"
+    results, _ = run(
+        tmp_path,
+        shell("a", meet.format("a", "b")),
+        shell("b", meet.format("b", "a")),
+        shell("timed", "ls a-done b-done && sleep 0.2 && ! ls c", processes=None),
+        shell("c", "touch c"),
     )
-    files = {name: f"#!/bin/sh\n{text}\n" for name, text in (healthy | scripts).items()}
-    files |= {
-        name: (ROOT / name).read_text() for name in ("benchmarks/gpu_suite", "docs/status.md")
+    assert list(results.values()) == ["passed"] * 4
+
+
+def test_a_hang_costs_only_its_own_step_and_leaves_no_process(tmp_path):
+    hang = "trap 'echo its failures; exit 2' INT; sleep 100 & echo $! >pid; wait"
+    results, page = run(tmp_path, shell("hang", hang, 2, None), shell("next", "true"))
+    assert results == {"hang": "FAILED (timeout)", "next": "passed"} and "its failures" in page
+    status = Path(f"/proc/{(tmp_path / 'pid').read_text().strip()}/status")
+    assert not status.exists() or "zombie" in status.read_text()
+
+
+def test_a_step_that_found_no_time_has_failed(tmp_path):
+    results, _ = run(tmp_path, shell("a", "sleep 9", processes=None), shell("b", "true"), seconds=1)
+    assert results["b"] == "FAILED: the part's time has run out"
+
+
+def test_what_the_host_lacks_is_named(tmp_path):
+    program = Path(shutil.copy(shutil.which("true"), tmp_path))
+    program.write_bytes(program.read_bytes().replace(b"libc.so.6\0", b"libx.so.6\0", 1))
+    results, _ = run(
+        tmp_path,
+        Step("library", [program], 60),
+        Step("program", ["no-sanitizer"], 60),
+        shell("module", "true", modules=["pytest", "no_plots"]),
+    )
+    assert results == {
+        "library": "FAILED: this host lacks the library libx.so.6",
+        "program": "not run: this host lacks no-sanitizer",
+        "module": "not run: this host lacks no_plots",
     }
-    for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
-        (folder / name).chmod(0o755)
-    command = ["benchmarks/gpu_suite", "--quick", "--only=tests,python,all_reduce,kernels,steps"]
-    command += options
-    status = subprocess.call(command, cwd=folder, env=os.environ | {"BYZCCL_VENV": str(folder)})
-    text = (folder / "out/gpu/report.md").read_text()
-    steps = re.findall(r"^(.+?) +\d+ s  (passed|FAILED|not run)", text, re.MULTILINE)
-    return status, dict(
-        steps + re.findall(r"^\| (.+\?) \|.+\| \**(.+?)\** \|$", text, re.MULTILINE)
-    )
-
-
-def failing(pattern: str, message: str = "error: it is broken") -> str:
-    return f"case \"$*\" in {pattern}) echo '{message}'; exit 1;; esac"
-
-
-def test_one_host_answers_all_questions_but_that_of_several(tmp_path: Path) -> None:
-    status, results = report(tmp_path, {})
-    assert results.pop("Does InfiniBand work?") == "not run"
-    assert status == 0 and set(results.values()) == {"passed"}
-
-
-def test_a_build_that_fails_costs_only_its_own_stages(tmp_path: Path) -> None:
-    status, results = report(tmp_path, {"bin/cmake": failing("*gpu_tests|*TORCH=ON*")})
-    assert status == 1 and results["configure"] == results["build gpu_tests"] == "FAILED"
-    assert {results[f"stage {name}"] for name in ("tests", "python", "steps")} == {"not run"}
-    assert results["times of kernels"] == results["all_reduce, fused ring"] == "passed"
-    assert results["Are the kernels correct, and how fast are they?"] == "passed in part"
 
 
 @pytest.mark.parametrize(
     ("reason", "result"),
     [("device 0 cannot reach device 1", "not run"), ("the result differs", "FAILED")],
 )
-def test_only_missing_hardware_excuses_a_step(tmp_path: Path, reason: str, result: str) -> None:
-    refusal = failing("*fused*", f"all_reduce mean cannot be one kernel: {reason}")
-    status, results = report(tmp_path, {PERF: refusal, "bin/python3": "echo == 2 skipped in 1s"})
-    assert status == (result == "FAILED") and results["test_ddp_gpu.py"] == "not run"
-    assert results["How does a kernel compare with NCCL's sum?"] == result
-    assert results["Do IPC handles work, and at which sizes is fusing faster?"] != "passed"
+def test_only_missing_hardware_excuses_a_step(tmp_path, reason, result):
+    refusal = f"echo all_reduce mean cannot be one kernel: {reason}; exit 1"
+    assert run(tmp_path, shell("a", refusal, unable=CANNOT_FUSE))[0]["a"].startswith(result)
 
 
-def test_the_report_has_the_error_of_a_rank_and_says_what_it_omits(tmp_path: Path) -> None:
-    python = "echo 'E   RuntimeError: no kernel image'; seq -f 'sweep %g' 160; exit 1"
-    report(tmp_path, {"bin/python3": python}, "--only=python")
-    section = (tmp_path / "out/gpu/report.md").read_text().split("\n## ")[1]
-    assert "no kernel image" in section and "\n10 more lines are in log.txt" in section
+def test_the_report_has_an_early_error_and_says_what_it_omits(tmp_path):
+    failing = shell("a", "echo 'E   RuntimeError: no kernel image'; seq 160; exit 1")
+    _, page = run(tmp_path, failing, shell("b", "seq 110"))
+    assert "2 of 2 steps have ended, and 1 have failed" in page
+    assert "no kernel image" in page and "\n10 more lines are in logs/" in page
 
 
-def test_a_step_that_hangs_can_still_print_its_failures(tmp_path: Path) -> None:
-    # SIGALRM tells timeout(1) that the time is over.
-    hanging = "trap 'echo its failures; exit 2' INT; sleep 100 & sleep 1; kill -ALRM $PPID; wait"
-    status, _ = report(tmp_path, {"bin/ctest": hanging}, "--only=tests")
-    text = (tmp_path / "out/gpu/report.md").read_text()
-    assert status == 1 and "FAILED (timeout)" in text and "its failures" in text
+@pytest.mark.parametrize("gpus", [1, 8])
+def test_the_parts_run_each_file_of_tests_once(tmp_path, gpus):
+    names = [step.name for part in PARTS.values() for step in part(Host(tmp_path, gpus=gpus))]
+    assert len(names) == len(set(names))
+    assert {file.stem for file in ROOT.glob("tests/python/gpu/test_*_gpu.py")} <= set(names)
+    listed = (ROOT / "tests/cuda/gpu/CMakeLists.txt").read_text().split("set(files")[1]
+    assert {f"{name}_test" for name in listed.partition(")")[0].split()} <= set(names)
 
 
-@pytest.mark.parametrize(("kind", "prefix"), [("zip", "byzccl-main"), ("gztar", ""), ("", "a")])
-def test_the_notebook_takes_an_archive_or_a_folder(tmp_path: Path, kind: str, prefix: str) -> None:
-    (folder := tmp_path / "sources" / prefix / "benchmarks").mkdir(parents=True)
-    (folder / "gpu_suite").touch()
-    sources = str(tmp_path / "sources")
-    archive = shutil.make_archive(str(tmp_path / "upload"), kind, sources) if kind else sources
-    cell = json.loads((ROOT / "docs/examples/gpu_report.ipynb").read_text())["cells"][1]
-    program = "".join(cell["source"]).replace('SOURCE = ""', f"SOURCE = {archive!r}")
-    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
-    assert os.access(tmp_path / "byzccl/benchmarks/gpu_suite", os.X_OK)
+def test_without_a_gpu_the_suite_says_so_and_fails(tmp_path):
+    command = [sys.executable, "-m", "benchmarks.gpu_suite", "--out", tmp_path]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 2 and "finds no GPU" in done.stderr

@@ -18,7 +18,7 @@ import pytest
 import torch
 
 import byzccl
-from benchmarks import gpu_model
+from benchmarks import gpu_kernels
 from benchmarks.scaling import kernels, overlap, steps, tables, traffic
 from benchmarks.scaling.kernels import DEVICES, Device
 from benchmarks.scaling.memory import NcclCommunicator
@@ -179,9 +179,9 @@ def test_fusing_pays_up_to_the_size_that_the_guide_gives() -> None:
 
 def test_a_measured_kernel_is_compared_at_the_rates_of_its_own_device() -> None:
     row = {"name": "weight_pass/bfloat16/n:1/d:3000000/manual_time", "real_time": 60}
-    assert gpu_model.compared(row, Device(3e11))[3:] == ["60.0", "40.0", "1.50", "4.00"]
+    assert gpu_kernels.compared(row, Device(3e11))[1]["of_model"] == 1.5
     row |= {"error_occurred": True, "error_message": "no kernel image"}
-    assert "error: no kernel image" in gpu_model.compared(row, Device(3e11))
+    assert gpu_kernels.compared(row, Device(3e11))[1]["error_message"] == "no kernel image"
 
 
 def test_the_hosts_of_ddp_send_no_more_for_more_buckets_against_attackers(monkeypatch) -> None:
