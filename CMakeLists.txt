@@ -17,6 +17,7 @@ set(BYZCCL_SANITIZE "" CACHE STRING "Sanitizers, such as address,undefined or th
 option(BYZCCL_PYTHON "Build the Python module, and put the libraries into torch_ext/byzccl/" OFF)
 option(BYZCCL_EXTRA_TESTS "With the tests, build the examples and the test that includes torch" ON)
 option(BYZCCL_ONLY_AVX2 "Build the CPU kernels only for AVX2, if this machine has it" OFF)
+option(BYZCCL_QUICK_NVCC "Hardly optimize the CUDA kernels, which then only show that they build" OFF)
 set(BYZCCL_SPLIT_FILES AUTO CACHE STRING "Compile the slowest files in parts: AUTO (from 16 cores on), ON or OFF")
 option(BYZCCL_UNITY "Compile several source files as one, which is much faster" ON)
 option(BYZCCL_WERROR "Our own warnings are errors (the presets turn it on)" OFF)

@@ -45,6 +45,8 @@ CTEST := $(BIN)/ctest --output-on-failure --no-tests=error -j $(JOBS) --test-dir
 HIDE_GPUS := env CUDA_VISIBLE_DEVICES=
 PYTEST_ON_GPUS := $(BIN)/python -m pytest -q --durations=5
 PYTEST := $(HIDE_GPUS) $(PYTEST_ON_GPUS)
+# With SAMPLE=TEXT, the slow Python tests and those for GPUs run the sample that this text chooses.
+SAMPLED = $(if $(SAMPLE),-p sampling --sample $(SAMPLE))
 PYTHON_TESTS := $(PYTEST) -n $(JOBS) --maxprocesses 8 --dist loadfile tests/python
 # A check that the machine cannot run is left out with a message, but CI must not pass without it.
 left_out = { echo 'left out: that takes $(1)'; exit $(if $(filter true,$(CI)),1,0); }
@@ -70,8 +72,10 @@ begin_stage = mkdir -p $(dir $(STAGES)); now=$$(date +%s); \
 	printf '%s\t%s\t%s\n' $(BYZCCL_START) $$now '$(1)' >>$(STAGES); \
 	printf '\n=== %s  [%d s]\n' '$(1)' $$((now - $(BYZCCL_START)))
 stage = @$(begin_stage)
-STAGE_TABLE = awk -F '\t' '$$1 == $(BYZCCL_START) { if (name) printf "%6d s  %s\n", $$2 - at, name; \
-	at = $$2; name = $$3 }' $(STAGES)
+STAGE_TABLE = awk -F '\t' 'NR == FNR { budget[$$2] = $$1; next } $$1 == $(BYZCCL_START) { \
+	if (name) printf "%6d s  %s%s\n", $$2 - at, name, name in budget && $$2 - at > budget[name] ? \
+	sprintf("  (%d s over its budget)", $$2 - at - budget[name]) : ""; at = $$2; name = $$3 }' \
+	.ci/budgets.tsv $(STAGES)
 
 # The oldest torch that is supported; the newest is the one that .ci/setup installs.
 VERSION := 2.11.0
@@ -86,15 +90,16 @@ SEEDS :=
 # For each of the five targets that are fuzzed.
 FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
-PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations test-aarch64 \
+PARTS := slow-test test-torch-cuda whole-build-test install-test \
+         ctest-whole nightly-pytest test-torch torch-suite test-integrations test-aarch64 \
          asan-whole tsan-whole schedules simulate source-install-test slurm-test ptx simulate-losses battery \
          soak stalls fuzz tidy gpu-report gpu-oldest
 
 .PHONY: help demo test style ci nightly setup nvcc build package test-build test-package ctest ctest-whole pytest \
-        slow-test slow-ctest slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
+        slow-test slow-ctest slow-pytest nightly-pytest released whole-build-test install-test cuda-install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
-        slurm-test models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-suite gpu-report clean
+        slurm-test models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-report clean
 
 help:
 	@echo 'Usual targets'
@@ -103,8 +108,8 @@ help:
 	@echo '  make build      the library, the PyTorch extension, tests, benchmarks and examples, into build/ and torch_ext/byzccl/'
 	@echo '  make docs       the documentation as a site, build/site/index.html; its links are checked'
 	@echo '  make lint       ruff, clang-format, codespell, mypy; links and widths of pages'
-	@echo '  make ci         make test, lint, docs, the slow tests, the whole build with CUDA, clang-tidy and the install test'
-	@echo '  make nightly    the long tests: the oldest torch, frameworks, Arm, simulations, fuzzing and sanitizers'
+	@echo '  make ci         make test, lint, docs, clang-tidy, a sample of the slow tests, and a wheel with CUDA'
+	@echo '  make nightly    all slow tests, the whole build, the oldest torch, frameworks, Arm, simulations, fuzzing and sanitizers'
 	@echo '  make gpu-report builds for the GPU at hand, tests and times byzccl, and writes out/gpu/report.md'
 	@echo
 	@echo 'More tests'
@@ -139,11 +144,10 @@ help:
 	@echo '  make ptx        the kernels as nvcc compiled them, on an interpreter of their PTX'
 	@echo '  make gpu-build  the kernels for the architectures 80, 90, 100 and 120'
 	@echo '  make gpu-oldest compiles for sm_75 with CUDA 12.8, and without Highway'
-	@echo '  make gpu-suite  builds, tests and measures everything CUDA; without a GPU on the emulator'
-	@echo '  make gpu-bundle the same, built here to be run elsewhere: gpu-suite ARGS="--bundle FOLDER"'
+	@echo '  make gpu-bundle the tests and benchmarks for a GPU host without a compiler, as out/byzccl-gpu.tar.xz'
 	@echo
 	@echo 'Packages'
-	@echo '  make wheel      a wheel for the installed torch, into out/wheel/'
+	@echo '  make wheel      a manylinux wheel, into out/wheel/; FOR_PYTHON=PATH builds for that Python and its torch'
 	@echo '  make wheel-aarch64'
 	@echo '                  the same for Arm, built on Debian for x86-64'
 	@echo '  make source-install-test'
@@ -180,7 +184,7 @@ slow-test: setup
 	$(call stage,Slow Python tests while the slow C++ tests build)
 	@$(CONFIGURE_TEST)
 	@$(BUILD) byzccl_python cpp_loop cpp_gpt scenario_player
-	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m slow)
+	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m slow $(SAMPLED))
 	@$(SUBMAKE) -o test-build slow-ctest
 	$(call stage,C++ archives of earlier releases)
 	@$(RELEASED) --only cpp
@@ -191,9 +195,10 @@ style: setup
 	@$(call while_building,$(BUILD) $(TORCH_CUDA_TARGET),$(SUBMAKE) stage= lint docs)
 
 # Tests often leave a core idle, so clang-tidy runs in their background.
+ci: SAMPLE = $(shell git rev-parse --short=8 HEAD)
 ci: test tidy-setup
 	@$(call while_building,$(SUBMAKE) -o tidy-setup stage= tidy-new,\
-	  $(SUBMAKE) style slow-test test-torch-cuda whole-build-test install-test; \
+	  $(SUBMAKE) style slow-test test-torch-cuda cuda-install-test SAMPLE=$(SAMPLE); \
 	  $(call begin_stage,clang-tidy))
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
@@ -215,7 +220,7 @@ test-torch-cuda: setup
 	@$(BUILD) $(TORCH_CUDA_TARGET)
 	$(call stage,Python tests with CUDA tensors)
 	@BYZCCL_REQUIRE_GPU=1 $(if $(GPU),,$(EMULATE_GPUS)) $(PYTEST_ON_GPUS) \
-	  $(if $(GPU),,-n $(CORES) --maxprocesses 8) tests/python/gpu $(ARGS)
+	  $(if $(GPU),,-n $(CORES) --maxprocesses 8) tests/python/gpu $(SAMPLED) $(ARGS)
 
 # PyTorch's own tests of torch.distributed, on the backend "byzccl".
 torch-suite: test-package
@@ -312,6 +317,16 @@ install-test: build
 	$(call stage,Installed library and wheel)
 	@$(PYTEST) -n 2 --dist loadfile tests/install
 
+# The main cases of the last two targets. The kernels are hardly optimized, which halves their build.
+cuda-install-test: setup
+	$(call stage,Build with CUDA)
+	@$(CONFIGURE_TEST) -DBYZCCL_CUDA=AUTO -DBYZCCL_QUICK_NVCC=ON -DBYZCCL_BENCHMARKS=ON
+	@grep -q 'libbyzccl_cuda\.so' build/build.ninja || $(call left_out,nvcc for the CUDA libraries); \
+	$(BUILD) byzccl_python byzccl_gpu_bench byzccl_all_reduce_perf
+	$(call stage,Installed library and wheel)
+	@$(PYTEST) -n 2 --dist loadfile tests/python/collectives/test_on_cuda.py tests/install/test_wheel.py \
+	  tests/install/test_cmake.py::test_a_stranger_builds_and_runs
+
 source-install-test: package
 	$(call stage,Installs from a source distribution and from git)
 	@$(PYTEST) tests/install/from_sources.py
@@ -352,12 +367,9 @@ tidy-new: tidy-setup
 	@$(CONFIGURE_DEFAULT) -B build-tidy -DBYZCCL_UNITY=ON >/dev/null
 	@$(TIDY_NEW)
 
-wheel: BYZCCL_CUDA = OFF
 wheel: setup
 	$(call stage,Wheel)
-	@PATH="$(BIN):$$PATH" BYZCCL_CUDA=$(BYZCCL_CUDA) \
-	  $(BIN)/python -m pip wheel -q --no-build-isolation --no-deps -w out/wheel .
-	@ls out/wheel
+	@.ci/wheel out/wheel
 
 wheel-aarch64: package
 	$(call stage,Wheel for aarch64)
@@ -480,16 +492,22 @@ gpu-oldest:
 	$(call stage,The oldest GPU and CUDA)
 	@.ci/build-oldest $(ARGS)
 
-# On a GPU it uses the installed torch, whose CUDA is more likely to match the driver and nvcc.
-gpu-report: $(if $(GPU),,setup)
-	@benchmarks/gpu_suite --install --quick --only tests,python,all_reduce,kernels,steps --budget 5400 $(ARGS)
-
-# Without the setup: on a machine with a GPU there may be nothing to download from.
-gpu-suite:
-	@benchmarks/gpu_suite $(ARGS)
-
+# It is for the GPUs of TORCH_CUDA_ARCH_LIST, else for those that are present, else for sm_90.
 gpu-bundle: setup
-	@benchmarks/gpu_suite --make-bundle $(ARGS)
+	$(call stage,Bundle for a GPU host)
+	@$(BIN)/python -m benchmarks.gpu_suite.bundle out/byzccl-gpu
+
+# ARGS names other parts of the suite.
+ifneq ($(GPU),)
+gpu-report: gpu-bundle
+	@$(or $(FOR_PYTHON),$(BIN)/python) out/byzccl-gpu --out out/gpu $(ARGS)
+else
+gpu-report: setup
+	$(call stage,Build for the emulator)
+	@$(CONFIGURE_TEST) -DBYZCCL_BENCHMARKS=ON
+	@$(BUILD) torch_on_cpu cuda_tests gpu_bench_on_cpu all_reduce_perf_on_cpu
+	@$(BIN)/python -m benchmarks.gpu_suite --emulator build --out out/gpu $(ARGS)
+endif
 
 clean:
 	rm -rf build build-wheel build-tidy build-asan build-tsan build-fuzz build-aarch64 build-gpu build-archs build-oldest build-torch-* \

@@ -88,6 +88,9 @@ find_package(CUDAToolkit REQUIRED)
 add_library(byzccl_kernel_flags INTERFACE)
 target_compile_options(byzccl_kernel_flags INTERFACE $<$<COMPILE_LANGUAGE:CUDA>:
   --fmad=false --expt-relaxed-constexpr -Xcompiler=-Wall,-Wextra,-ffp-contract=off>)
+if(BYZCCL_QUICK_NVCC)
+  target_compile_options(byzccl_kernel_flags INTERFACE $<$<COMPILE_LANGUAGE:CUDA>:--Ofast-compile=max>)
+endif()
 if(BYZCCL_WERROR)
   target_compile_options(byzccl_kernel_flags INTERFACE
     "$<$<COMPILE_LANGUAGE:CUDA>:SHELL:-Werror all-warnings -Xcompiler=-Werror>")

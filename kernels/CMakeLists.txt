@@ -15,7 +15,7 @@ endif()
 file(GLOB streaming CONFIGURE_DEPENDS digest.cu sketch.cu distances/pairwise_distances.cu
   combine/combine_*.cu combine/weighted_sum.cu fused/fused_columns.cu fused/fused_mixes.cu
   fused/fused_sum.cu integrity/*.cu result_check.cu update_guard.cu)
-if(CMAKE_CUDA_COMPILER_VERSION VERSION_GREATER_EQUAL 13 OR NOT BYZCCL_WERROR)
+if(NOT BYZCCL_QUICK_NVCC AND (CMAKE_CUDA_COMPILER_VERSION VERSION_GREATER_EQUAL 13 OR NOT BYZCCL_WERROR))
   set_source_files_properties(${streaming} ${parts} PROPERTIES
     COMPILE_OPTIONS "-Xptxas=-warn-spills,-warn-lmem-usage")
 endif()

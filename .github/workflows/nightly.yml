@@ -23,6 +23,10 @@ jobs:
       matrix:
         # All of PARTS in the Makefile but test-aarch64, ptx and gpu-oldest, which are below.
         part:
+          - slow-test
+          - test-torch-cuda
+          - whole-build-test
+          - install-test
           - ctest-whole
           - nightly-pytest
           - test-torch
@@ -42,6 +46,8 @@ jobs:
           - tidy
           - gpu-report
         include:
+          - { part: whole-build-test, nvcc: true }
+          - { part: install-test, nvcc: true }
           - { part: schedules, nvcc: true }
           - { part: tidy, nvcc: true }
     steps:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import sampling
 import selection
 
 HEADER = """
@@ -97,3 +98,24 @@ def test_first(): run(2, print)
 def test_second(n): run(n, print)
 """
     assert said in collect(source, "not slow")
+
+
+def test_a_seed_chooses_one_case_in_eight_and_the_main_files_stay_whole(
+    tmp_path, capsys, monkeypatch
+) -> None:
+    monkeypatch.setattr(sampling, "WHOLE", {"test_kept_whole"})
+
+    def collected(seed: str) -> list[str]:
+        words = "--collect-only -qs --import-mode=importlib -p no:faulthandler -p sampling"
+        assert pytest.main([*words.split(), f"--sample={seed}", str(tmp_path)]) == 0
+        said = capsys.readouterr().out
+        assert f"To repeat it: pytest {words} --sample={seed}" in said
+        return [line for line in said.splitlines() if "::test" in line]
+
+    (tmp_path / "pytest.ini").touch()
+    for name in "test_kept_whole.py", "test_only_sampled.py":
+        source = "import pytest\n@pytest.mark.parametrize('n', range(800))\ndef test(n): pass"
+        (tmp_path / name).write_text(source)
+    cases = collected("a")
+    assert cases == collected("a") != collected("b")
+    assert sum("whole.py" in case for case in cases) == 800 and 860 < len(cases) < 940

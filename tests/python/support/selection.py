@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A pytest plugin that leaves the tests that start processes to `make ci`.
+"""A pytest plugin that leaves the tests that start processes to `make slow-test`.
 
 It gives each of them the mark `slow`, except for the cases that have the mark `quick`. It decides
 from the names in a test's code, without running it, so `-m slow` and `-m "not slow"` always divide
@@ -119,6 +119,6 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, name: str) -> Generat
     if quick and len(counted) > MAX_QUICK_CASES:
         raise collector.CollectError(
             f"More than {MAX_QUICK_CASES} cases have the mark `quick`. Take it from some of them, "
-            "which then run in `make ci`."
+            "which then run in `make slow-test`."
         )
     return cases
