@@ -25,6 +25,8 @@ SANITIZED = "norms are*,large tiles*,values that are not finite*,the output may 
 """compute-sanitizer slows down every access, so it gets only a few small cases."""
 CANNOT_FUSE = "cannot be one kernel: .*(cannot reach device|has no NVLink|peer access is not)"
 ONLY_SKIPS = r"^=+ \d+ skipped(, \d+ warnings?)? in"
+ONE_GPU = {"CUDA_ON_CPU_DEVICES": "1"}
+"""With it, ranks share the emulator's GPU as they share a real one."""
 EMULATED = {
     "tests/cuda/gpu/gpu_tests": "tests/cuda_tests",
     "benchmarks/byzccl_gpu_bench": "benchmarks/gpu_bench_on_cpu",
@@ -91,7 +93,7 @@ def with_attacker(host: Host, name: str, flags: str) -> Step:
 
 
 def benchmark(host: Host, name: str, module: str, *flags: str | Path) -> Step:
-    return Step(name, [*host.python, "-m", f"benchmarks.{module}", *flags], 100)
+    return Step(name, [*host.python, "-m", f"benchmarks.{module}", *flags], 100, None, ONE_GPU)
 
 
 def gpt(host: Host, name: str, flags: str) -> Step:
@@ -109,14 +111,16 @@ def training(host: Host) -> Iterator[Step]:
         "--out",
         host.out / "demo",
     ]
-    yield Step("demo", demo, 240, 7, modules=("matplotlib", "numpy", "rich"))
+    yield Step("demo", demo, 240, 7, ONE_GPU, modules=("matplotlib", "numpy", "rich"))
     # A C++ program needs one more library of the emulator.
     preload = 'LD_PRELOAD=$LD_PRELOAD:$TORCH_ON_CPU_WITHOUT_PYTHON exec "$@"'
     start = ["sh", "-c", preload, "sh"] if host.emulator else []
     for rule in RULES:
         loop = [host.program("cpp_loop/cpp_loop"), rule, "cuda", f"--data={data}"]
         loop += host.sized("--steps=100", "--steps=2")
-        yield Step(f"cpp_loop {rule}", [*host.torchrun(7), "--no-python", *start, *loop], 120, 7)
+        command = [*host.torchrun(7), "--no-python", *start, *loop]
+        learns = "on cuda" if host.emulator else r"accuracy after 100 steps: 0\.[6-9]"
+        yield Step(f"cpp_loop {rule}", command, 120, 7, ONE_GPU, expected=learns)
 
 
 def times(host: Host) -> Iterator[Step]:

@@ -32,6 +32,8 @@ class Step:
     """The Python packages that it needs besides torch and pytest."""
     shown: str = r"\S"
     """The report has the lines of its output that match."""
+    expected: str = ""
+    """It fails unless its output matches."""
     unable: str | None = None
     """Output that matches shows that this hardware cannot run it."""
 
@@ -78,6 +80,8 @@ class Running:
             result = "not run: this hardware cannot run it"
         elif status and (lost := re.search(r"(\S+): cannot open shared object file", output)):
             result = f"FAILED: this host lacks the library {lost[1]}"
+        elif not (status or re.search(self.step.expected, output)):
+            result = f"FAILED: its output lacks {self.step.expected}"
         return Outcome(self.step, result, time.monotonic() - self.start, output)
 
 

@@ -53,6 +53,11 @@ def test_a_step_that_found_no_time_has_failed(tmp_path):
     assert results["b"] == "FAILED: the part's time has run out"
 
 
+def test_a_step_fails_without_its_expected_output(tmp_path):
+    steps = (shell(said, f"echo {said}", expected="0.[6-9]") for said in ("0.8", "0.1"))
+    assert run(tmp_path, *steps)[0] == {"0.8": "passed", "0.1": "FAILED: its output lacks 0.[6-9]"}
+
+
 def test_what_the_host_lacks_is_named(tmp_path):
     program = Path(shutil.copy(shutil.which("true"), tmp_path))
     program.write_bytes(program.read_bytes().replace(b"libc.so.6\0", b"libx.so.6\0", 1))
