@@ -73,9 +73,9 @@ begin_stage = mkdir -p $(dir $(STAGES)); now=$$(date +%s); \
 	printf '\n=== %s  [%d s]\n' '$(1)' $$((now - $(BYZCCL_START)))
 stage = @$(begin_stage)
 STAGE_TABLE = awk -F '\t' 'NR == FNR { budget[$$2] = $$1; next } $$1 == $(BYZCCL_START) { \
-	if (name) printf "%6d s  %s%s\n", $$2 - at, name, name in budget && $$2 - at > budget[name] ? \
-	sprintf("  (%d s over its budget)", $$2 - at - budget[name]) : ""; at = $$2; name = $$3 }' \
-	.ci/budgets.tsv $(STAGES)
+	excess = (name in budget) ? $$2 - at - budget[name] : 0; \
+	note = excess > 0 ? "  (" excess " s over its budget)" : ""; \
+	if (name) printf "%6d s  %s%s\n", $$2 - at, name, note; at = $$2; name = $$3 }' .ci/budgets.tsv $(STAGES)
 
 # The oldest torch that is supported; the newest is the one that .ci/setup installs.
 VERSION := 2.11.0
