@@ -104,6 +104,7 @@ def test_optimizer_state_on_its_way_to_the_host_is_not_read_too_early():
     def to_host(tensor):
         """torch's cache of pinned memory may hold anything."""
         buffer = torch.full(tensor.shape, torch.nan, pin_memory=True)
+        tensor.record_stream(torch.cuda.current_stream())
         return buffer.copy_(tensor, non_blocking=True)
 
     def move(optimizer, where):
@@ -114,14 +115,20 @@ def test_optimizer_state_on_its_way_to_the_host_is_not_read_too_early():
         model = DistributedDataParallel(layers())
         robust = byzccl.robustify(model, verify_every=2)
         optimizer = torch.optim.AdamW(model.parameters())
-        optimizer.register_step_pre_hook(
-            lambda *_: move(optimizer, lambda each: each.cuda(non_blocking=True))
-        )
+        main, aside = torch.cuda.current_stream(), torch.cuda.Stream()
+
+        def fetch(*_):
+            main.wait_stream(aside)
+            move(optimizer, lambda each: each.cuda(non_blocking=True))
+
+        optimizer.register_step_pre_hook(fetch)
         for _ in range(5):
             train(model, optimizer)
-            torch.cuda._sleep(400_000_000)
-            move(optimizer, to_host)
-        assert robust.check_model() and robust.verdicts() == []
+            aside.wait_stream(main)
+            with torch.cuda.stream(aside):
+                torch.cuda._sleep(1_000_000_000)
+                move(optimizer, to_host)
+        assert robust.check_model() and not robust.verdicts()
 
     on_gpus(3, body)
 
