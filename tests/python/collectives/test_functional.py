@@ -168,6 +168,17 @@ def test_a_compiled_checkpoint_makes_each_exchange_once(rank, is_selective):
     assert exchanges() - before == 3
 
 
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(2, limit=120)
+def test_reduce_overhead_names_the_operator_for_inductors_partitions(rank):
+    torch._inductor.config.force_disable_caches = True  # A cached graph is not traced.
+    torch._inductor.config.compile_threads, torch._inductor.config.cpp.vec_isa_ok = 1, False
+    step = torch.compile(partial(functional.all_reduce, rule="mean"), mode="reduce-overhead")
+    for _ in range(3):
+        assert torch.equal(step(vector(rank)), expected(2, "mean"))
+    assert torch._inductor.config.custom_should_partition_ops == ["byzccl::all_reduce"]
+
+
 class MeanLoss(torch.nn.Module):
     """A tracer knows the value of the first operand, and would like to evaluate that call."""
 

@@ -142,7 +142,7 @@ def keep_in_order(operator: str, overlaps: bool) -> None:
         # Selective checkpointing sets the policy of the next nodes in the same way.
         if "recompute" in (meta := fx_traceback.get_current_meta()):
             meta["recompute"] = CheckpointPolicy.MUST_SAVE
-        is_between_graphs = args[0].is_cuda and _keep_out_of_cuda_graphs(operator)
+        is_between_graphs = _keep_out_of_cuda_graphs(operator, args[0].is_cuda)
         if not overlaps:
             return mode.__torch_dispatch__(call, types, args, keywords)
         # A CUDA graph would begin with the wait, which its replays omit.
@@ -156,21 +156,21 @@ def keep_in_order(operator: str, overlaps: bool) -> None:
     torch.library.register_torch_dispatch(operator, FunctionalTensorMode, trace)
 
 
-def _keep_out_of_cuda_graphs(operator: str) -> bool:
-    """Returns whether the compiler makes CUDA graphs, and has it call the operator between them.
+def _keep_out_of_cuda_graphs(operator: str, is_cuda: bool) -> bool:
+    """Has the compiler call the operator between its CUDA graphs. Returns whether that applies.
 
     The tag `cudagraph_unsafe` would do so, but Inductor does not see it on an ordered operator.
     """
     config: Any = sys.modules.get("torch._inductor.config")
     has_graphs = config is not None and bool(config.triton.cudagraphs)
-    if _backend_name() == "cudagraphs" or (config and has_graphs and not config.graph_partition):
+    if is_cuda and (_backend_name() == "cudagraphs" or (has_graphs and not config.graph_partition)):
         raise InvalidArgument(
             f"{operator} must run between the compiler's CUDA graphs, which only Inductor can do, "
             'and only with its option graph_partition. Use mode="reduce-overhead"'
         )
-    if config and has_graphs and operator not in config.custom_should_partition_ops:
+    if has_graphs and operator not in config.custom_should_partition_ops:
         config.custom_should_partition_ops = [*config.custom_should_partition_ops, operator]
-    return has_graphs
+    return has_graphs and is_cuda
 
 
 def _backend_name() -> str | None:
