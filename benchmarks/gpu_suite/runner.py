@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from shutil import which
@@ -59,6 +60,8 @@ class Running:
             self.process = subprocess.Popen(
                 step.command, cwd=folder, env=os.environ | dict(step.variables),
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
+                # A shell's background job ignores SIGINT, which the step would inherit.
+                preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),
             )  # fmt: skip
 
     def send(self, number: int) -> None:
