@@ -1,12 +1,13 @@
 # SPDX-License-Identifier: MIT
 """Tests and times byzccl on this host's GPUs, and writes a report.
 
-Each part takes at most 10 minutes. The other steps run even if one fails or hangs.
+On GPUs, each part takes at most 10 minutes. The other steps run even if one fails or hangs.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import re
 import signal
@@ -79,9 +80,10 @@ def main() -> int:
 
     (logs := out / "logs").mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # The runner then ends its steps.
+    seconds = math.inf if emulator else PART_SECONDS
     outcomes: list[runner.Outcome] = []
     for steps in chosen:
-        for outcome in runner.run(steps, ROOT, logs, PART_SECONDS, len(os.sched_getaffinity(0))):
+        for outcome in runner.run(steps, ROOT, logs, seconds, len(os.sched_getaffinity(0))):
             outcomes.append(outcome)
             report.write(out, machine, outcomes, total)
             print(f"{outcome.step.name:48}{outcome.seconds:4.0f} s  {outcome.result}", flush=True)
