@@ -15,6 +15,7 @@ import subprocess
 import sys
 import zipfile
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 
 from benchmarks.gpu_suite import report, runner
@@ -82,11 +83,15 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # The runner then ends its steps.
     seconds = math.inf if emulator else PART_SECONDS
     outcomes: list[runner.Outcome] = []
-    for steps in chosen:
-        for outcome in runner.run(steps, ROOT, logs, seconds, len(os.sched_getaffinity(0))):
+    cores = len(os.sched_getaffinity(0))
+    runs = (runner.run(steps, ROOT, logs, seconds, cores) for steps in chosen)
+    try:
+        for outcome in chain.from_iterable(runs):
             outcomes.append(outcome)
             report.write(out, machine, outcomes, total)
             print(f"{outcome.step.name:48}{outcome.seconds:4.0f} s  {outcome.result}", flush=True)
+    except KeyboardInterrupt:
+        return 130
     print(f"The report is {out / 'report.md'}. The logs and the results are beside it.")
     return any(each.result.startswith("FAILED") for each in outcomes)
 
