@@ -80,9 +80,11 @@ void Checks::write_check(std::int64_t step) {
   if (!reporter_.log().is_open()) return;
   Saved state = record_.saved(host_.counters());
   state.faulty.insert(verdicts_.logged_faults().begin(), verdicts_.logged_faults().end());
-  const Json fields{{"step", step},
-                    {"passed", outcome_ == Record::Outcome::kPassed},
-                    {"inconclusive", outcome_ == Record::Outcome::kNotCovered}};
+  const bool is_unproven = outcome_ == Record::Outcome::kUnproven;
+  Json fields{{"step", step},
+              {"passed", outcome_ == Record::Outcome::kPassed},
+              {"inconclusive", outcome_ == Record::Outcome::kNotCovered || is_unproven}};
+  if (is_unproven) fields["unproven"] = true;
   reporter_.write("check", joined(joined(joined(fields, state), reporter_.coverage()),
                                   {{"metrics", reporter_.metrics()}}));
 }

@@ -2,6 +2,7 @@
 #include "csrc/health/file.hpp"
 
 #include <fcntl.h>
+#include <sys/file.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -71,6 +72,14 @@ std::size_t File::write_some(std::string_view bytes) {
 
 void File::truncate(std::int64_t size) {
   system_call([&] { return ::ftruncate(descriptor_, size); });
+}
+
+void File::sync() const {
+  system_call([&] { return ::fsync(descriptor_) == 0 || errno == EINVAL ? 0 : -1; });
+}
+
+bool File::try_lock() const {
+  return ::flock(descriptor_, LOCK_EX | LOCK_NB) == 0 || errno != EWOULDBLOCK;
 }
 
 double modified_at(const std::filesystem::path& path) {

@@ -27,6 +27,10 @@ class File {
   /// Returns how many bytes were written, which is at least one.
   std::size_t write_some(std::string_view bytes);
   void truncate(std::int64_t size);
+  /// Waits until the content is on the storage, if the file system can tell.
+  void sync() const;
+  /// Returns false if another File has the lock. A file system without locks grants it to all.
+  bool try_lock() const;
 
  private:
   int descriptor_;

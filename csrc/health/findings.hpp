@@ -49,7 +49,13 @@ struct Failed {
   std::optional<Notice> notice = std::nullopt;
   /// If one of these is confirmed as faulty later, its errors began here at the latest.
   std::vector<int> ranks = {};
+  /// If false, a healthy program may have caused it, so the checkpoints are only unchecked.
+  bool is_proof = true;
 };
+/// Returns the fields that mark the entry of such a finding in the run log.
+inline Json failure_fields(bool is_proof) {
+  return is_proof ? Json{{"failed", true}} : Json{{"failed", false}, {"unproven", true}};
+}
 
 /// Like Failed, but only a checkpoint can help, so each OnFault that throws stops the job. The
 /// notice is logged unless the same source has reported damage since it last passed.

@@ -11,6 +11,8 @@ const std::string kSelftest =
 const std::string kContinues = "Training continues";
 const std::string kNotClean =
     "byzccl will not recommend the checkpoints that are saved while this lasts";
+const std::string kUnchecked = "The checkpoints that are saved while this lasts stay unchecked";
+const std::string kAllowDamage = "[[`with robust.allow_damage():`|replica.allow_damage()]]";
 const std::string kRetries = "The write is tried again in each step";
 const std::string kRepairStorage = "Free some space, or correct the path or its permissions";
 const std::string kDeclare =
@@ -27,13 +29,17 @@ const std::string kRelease =
 const Wording::Cases kDamageAdvice = {
     {"lasting",
      "Stop the job. {restart}. If the damage recurs, look for its cause in the data, the "
-     "learning rate, the precision or the host"},
+     "learning rate, the precision or the host. If the program restores the model by itself, "
+     "run those steps under " +
+         kAllowDamage},
     {"replica",
      "Discard the checkpoints that this rank saves until byzccl has repaired its replica. "
      "Another warning follows if the damage lasts"},
-    {"save",
-     "This save was refused, so that it replaces no sound checkpoint. A second call stores the "
-     "model for debugging. {restart}"},
+    {"refused",
+     "This save was refused, so that it replaces no sound checkpoint. To store the model for "
+     "debugging, or to read its state for a rollback, do that under " +
+         kAllowDamage + ". {restart}"},
+    {"saved", "Do not resume from what this rank is saving. {restart}"},
     {"untrained",
      "The job does not train these tensors, so it goes on. If the program has written the values, "
      "keep them in [[a buffer that is not persistent|a tensor that is no buffer of the module]]. "
@@ -266,16 +272,16 @@ std::vector<Message> model_messages() {
   return {
       {.code = "non-finite-model",
        .seen = "the model is not finite on {who}: there is NaN or infinity in {tensors}",
-       .action = {kNotClean},
+       .action = {"No checkpoint is clean that is saved while this lasts"},
        .advice = {.cases = kDamageAdvice},
        .event = "unsound",
        .alarm = "The model is not finite"},
       {.code = "parameter-jumped",
        .seen =
            "the model is damaged on {who}: the largest value has jumped to {size:.2g} in {tensors}",
-       .action = {kNotClean},
-       .advice = {.cases = {kDamageAdvice[0], kDamageAdvice[1], kDamageAdvice[2],
-                            kDamageAdvice[3]}},
+       .action = {"No checkpoint is clean that is saved while this lasts"},
+       .advice = {.cases = {kDamageAdvice[0], kDamageAdvice[1], kDamageAdvice[2], kDamageAdvice[3],
+                            kDamageAdvice[4]}},
        .event = "unsound",
        .alarm = "The model is damaged"},
       {.code = "updates-lost",
@@ -324,7 +330,7 @@ std::vector<Message> model_messages() {
             "Its "
             "copy "
             "may be the right one. " +
-            kNotClean},
+            kUnchecked},
        .advice = {kDeclare + ". Otherwise make sure that all ranks find and load the same "
                              "checkpoint, or correct the "
                              "program. {restart}"},
@@ -333,7 +339,7 @@ std::vector<Message> model_messages() {
        .alarm = "The replicas differ"},
       {.code = "replicas-split",
        .seen = kDiffer,
-       .action = {"No majority agrees, so nothing is overwritten. " + kNotClean},
+       .action = {"No majority agrees, so nothing is overwritten. " + kUnchecked},
        .advice = {kDeclare + ". Otherwise make sure that the ranks start from the same values, "
                              "all-reduce its gradient "
                              "and have the same settings. {restart}"},
@@ -586,6 +592,11 @@ std::vector<Message> coverage_messages() {
        .event = "ended",
        .repeat = Repeat::kOnce,
        .alarm = "Checks are missing"},
+      {.code = "statistics-restored",
+       .seen = "a forward pass has made running statistics non-finite, or has multiplied their "
+               "size (such passes on this rank so far: {count})",
+       .action = {"Those layers have got their previous statistics back"},
+       .advice = {"Look for a bad sample in this rank's last batch"}},
       {.code = "model-not-searched",
        .seen = "the search of this rank's model before a save or at the end of the job has failed: "
                "{error}",

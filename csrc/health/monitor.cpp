@@ -7,6 +7,8 @@
 namespace byzccl::health {
 namespace {
 
+constexpr std::int64_t kNoEnd = INT64_MAX;
+
 template <class... Cases>
 struct Overloaded : Cases... {
   using Cases::operator()...;
@@ -41,14 +43,38 @@ std::vector<Verdict> Monitor::before_action() {
   return verdicts_.unhandled();
 }
 
+void Monitor::allow_damage(std::int64_t step) {
+  if (allowances_++ == 0) allowed_.emplace_back(step, kNoEnd);
+}
+
+void Monitor::end_allowance(std::int64_t step) {
+  constexpr std::size_t kKeptBlocks = 128;  // A finding arrives within a few steps.
+  if (--allowances_ > 0) return;
+  allowed_.back().second = step;
+  if (allowed_.back().first >= step) allowed_.pop_back();
+  if (allowed_.size() > kKeptBlocks) allowed_.pop_front();
+}
+
+bool Monitor::allows_damage(std::int64_t step) const {
+  return std::ranges::any_of(allowed_,
+                             [&](const auto& x) { return x.first <= step && step < x.second; });
+}
+
+std::vector<Standing> Monitor::causes() const {
+  std::vector<Standing> all = record_.causes(settings_.on_fault);
+  if (is_damage_allowed())
+    std::erase_if(all, [](const Standing& each) { return each.verdict.outcome == "damage"; });
+  return all;
+}
+
 void Monitor::act(bool may_stop) {
-  const std::vector<Standing> causes = record_.causes(settings_.on_fault);
+  const std::vector<Standing> causes = this->causes();
   if (!causes.empty() && may_stop) stop(causes, /*is_save=*/false);
   has_stopped_ = has_refused_save_ = false;
 }
 
 void Monitor::stop_if_damaged(bool is_save) {
-  std::vector<Standing> causes = record_.causes(settings_.on_fault);
+  std::vector<Standing> causes = this->causes();
   std::erase_if(causes, [](const Standing& each) { return !each.is_damage; });
   if (!causes.empty()) stop(causes, is_save);
 }
@@ -56,7 +82,7 @@ void Monitor::stop_if_damaged(bool is_save) {
 void Monitor::stop_save(Notice notice, const char* outcome) {
   Standing cause = verdicts_.standing_of_damage(notice.step.value_or(reporter_.step()), notice);
   cause.verdict.outcome = outcome;
-  reporter_.tell_own_damage(std::move(notice));
+  if (!has_refused_save_) reporter_.tell_own_damage(std::move(notice));
   stop({cause}, /*is_save=*/true);
 }
 
@@ -97,7 +123,7 @@ void Monitor::close(const std::optional<Warning>& error, bool is_stop, bool may_
     reporter_.end_run(error || has_stopped_ || has_refused_save_);
   };
   try {
-    const std::vector<Standing> causes = record_.causes(settings_.on_fault);
+    const std::vector<Standing> causes = this->causes();
     if (may_stop && !error && !has_stopped_ && !causes.empty()) stop(causes, /*is_save=*/false);
   } catch (...) {
     end();
@@ -118,10 +144,15 @@ void Monitor::take(const std::string& source, const Finding& finding, bool is_of
       [&](const Failed& failed) {
         record_.note(source, failed);
         for (const int rank : failed.ranks) record_.note_error(ranks_.job_ranks.at(rank));
-        if (failed.notice) reporter_.tell(*failed.notice, {{"failed", true}});
+        if (failed.notice) reporter_.tell(*failed.notice, failure_fields(failed.is_proof));
       },
       [&](const Damaged& damage) {
-        verdicts_.take_damage(damage.source.empty() ? source : damage.source, damage);
+        const std::string& owner = damage.source.empty() ? source : damage.source;
+        if (!allows_damage(damage.step)) return verdicts_.take_damage(owner, damage);
+        const bool is_new =
+            !std::ranges::contains(record_.failing(/*only_with_proof=*/true), owner);
+        take(owner, Failed{damage.step, is_new && !damage.is_logged ? std::optional(damage.notice)
+                                                                    : std::nullopt});
       },
       [&](const Distrusted& found) { verdicts_.distrust(source, found); },
       [&](const NotCovered& gap) {
@@ -203,6 +234,7 @@ void Monitor::load(std::int64_t step, const Saved& saved) {
 
 void Monitor::resume(const Saved& saved, bool has_other_ranks) {
   record_.resume(saved, has_other_ranks);
+  allowed_.assign(is_damage_allowed() ? 1 : 0, {0, kNoEnd});  // A load renumbers the steps.
   checks_.resume();
   host_.resume(saved.counters, /*has_loaded=*/!has_other_ranks);
   verdicts_.warn_of_present(saved.faulty);

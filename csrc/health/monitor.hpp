@@ -7,6 +7,7 @@
 #include <byzccl/health.hpp>
 #include <byzccl/warning.hpp>
 #include <cstdint>
+#include <deque>
 #include <filesystem>
 #include <optional>
 #include <string>
@@ -69,8 +70,14 @@ class Monitor {
   [[noreturn]] void stop_save(Notice notice, const char* outcome = "damage");
   /// Whether the program has got the error of a stop since its last step, other than from a save.
   bool has_stopped() const { return has_stopped_; }
-  /// The same for a save. A loop may just retry that, so it does not keep close() from throwing.
-  bool has_refused_save() const { return has_refused_save_; }
+  /// Begins a block in which the program deals with damage to the model itself. No save is refused
+  /// in it, and what is found about its steps stops no job, also if that arrives after the block.
+  /// A block with steps must be on all ranks. Blocks may be nested.
+  /// @param step  the next one
+  void allow_damage(std::int64_t step);
+  void end_allowance(std::int64_t step);
+  bool is_damage_allowed() const { return allowances_ > 0; }
+  bool allows_damage(std::int64_t step) const;
   /// Ends the run, because of `error` if there is one. open_log() may begin another. With
   /// `may_stop`, it applies OnFault unless the job has failed or stopped already.
   /// @param is_stop  whether `error` is a FaultyDeviceError, which has its own entry
@@ -92,6 +99,7 @@ class Monitor {
   void rewind(std::optional<std::int64_t> step) { record_.rewind(step); }
 
  private:
+  std::vector<Standing> causes() const;
   [[noreturn]] void stop(const std::vector<Standing>& causes, bool is_save);
   void warn_of_load(const Saved& saved);
 
@@ -103,7 +111,10 @@ class Monitor {
   Verdicts verdicts_;
   Checks checks_;
   bool has_stopped_ = false;
+  /// A loop may catch that error, so it does not keep close() from throwing.
   bool has_refused_save_ = false;
+  int allowances_ = 0;                                         // the open blocks
+  std::deque<std::pair<std::int64_t, std::int64_t>> allowed_;  // their first steps, and their ends
   bool has_warned_of_save_ = false;
 };
 

@@ -96,16 +96,17 @@ std::optional<Evidence> Record::last_evidence(const std::string& source) const {
   return found == evidence_.end() ? std::nullopt : std::optional(found->second);
 }
 
-std::vector<std::string> Record::failing() const {
+std::vector<std::string> Record::failing(bool only_with_proof) const {
   std::vector<std::string> sources;
   for (const auto& [source, last] : evidence_) {
-    if (std::holds_alternative<Failed>(last)) sources.push_back(source);
+    const auto* const failed = std::get_if<Failed>(&last);
+    if (failed != nullptr && (failed->is_proof || !only_with_proof)) sources.push_back(source);
   }
   return sources;
 }
 
 Record::Outcome Record::conclude(const std::vector<std::string>& required) {
-  if (!failing().empty() || wrong_since_) return Outcome::kFailed;
+  if (!failing(/*only_with_proof=*/true).empty() || wrong_since_) return Outcome::kFailed;
   // A faulty device may pass by chance, so only the steps without its gradient can be clean.
   std::int64_t confirmed = -1;
   for (const auto& [rank, each] : standing_) {
@@ -113,6 +114,7 @@ Record::Outcome Record::conclude(const std::vector<std::string>& required) {
     if (each.is_damage) return Outcome::kFailed;
     if (each.resumption == resumptions_) confirmed = std::max(confirmed, each.verdict.step);
   }
+  if (!failing().empty()) return Outcome::kUnproven;
   std::optional<std::int64_t> step;
   for (const std::string& source : required) {
     const auto found = evidence_.find(source);
@@ -140,6 +142,8 @@ void Record::note(const std::string& source, const Evidence& evidence) {
     forget_damage(source);
   }
   evidence_[source] = evidence;
+  if (auto* const failed = std::get_if<Failed>(&evidence_[source]))
+    failed->is_proof |= damage_.count(source) > 0;
 }
 
 std::vector<Standing> Record::causes(OnFault on_fault) const {
@@ -223,7 +227,7 @@ void Record::go_to(const std::optional<Moment>& clean) {
 
 void Record::rewind(std::optional<std::int64_t> step) {
   for (const std::string& source : failing())
-    evidence_[source] = Failed{0};  // Any later check counts.
+    std::get<Failed>(evidence_[source]).step = 0;  // Any later check counts.
   if (!step) return go_to(std::nullopt);
   if (!clean_.empty() && clean_.back().step > *step) go_to(moment_at(*step));
 }

@@ -50,7 +50,12 @@ struct Standing {
 /// Only the monitor changes it. It is the same on all ranks.
 class Record {
  public:
-  enum class Outcome : std::uint8_t { kPassed, kFailed, kNotCovered };
+  enum class Outcome : std::uint8_t {
+    kPassed,
+    kFailed,
+    kUnproven,  ///< It has failed, but only for what a healthy program may have done.
+    kNotCovered
+  };
 
   /// By job rank, or kNoRank for a collective: the last verdict that was not "healthy".
   const InOrder<int, Standing>& standing() const { return standing_; }
@@ -65,6 +70,9 @@ class Record {
   /// The devices that were confirmed before a restart.
   const FaultyDevices& earlier() const { return earlier_; }
 
+  /// Whether any rank has had a wrong result or a damaged replica.
+  bool has_had_error() const { return !clean_before_.empty(); }
+
   /// The last clean step, if these ranks were the whole job.
   std::optional<Moment> own_clean() const;
   /// The job's last clean step.
@@ -73,7 +81,7 @@ class Record {
   std::vector<std::string> not_covered(const std::string& except = "") const;
   std::optional<Evidence> last_evidence(const std::string& source) const;
   /// Returns the sources whose last finding is Failed.
-  std::vector<std::string> failing() const;
+  std::vector<std::string> failing(bool only_with_proof = false) const;
   /// Returns the reasons for which that policy stops the job.
   std::vector<Standing> causes(OnFault on_fault) const;
   /// Returns how far back a confirmed fault may reach, if that is before the clean step.

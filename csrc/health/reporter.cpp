@@ -143,6 +143,17 @@ void Reporter::write(const std::string& event, const Json& fields) {
   }
 }
 
+void Reporter::write_from_any_rank(const std::string& event, const Json& fields) {
+  if (log_->is_open()) return write(event, fields);
+  try {
+    block([&] {
+      if (log_->shares_file()) append_entry(log_->path().value(), entry_of(event, {}, fields));
+    });
+  } catch (const std::filesystem::filesystem_error& error) {
+    say("log-not-written", {{"path", log_->path()->string()}, {"error", error_text(error)}});
+  }
+}
+
 void Reporter::flush_log() {
   if (log_->has_unwritten()) use_log([&] { log_->flush(); });
 }
@@ -188,20 +199,24 @@ bool Reporter::tell(const Notice& notice, Json more) {
 }
 
 /// The log's writer may have ended, so the first damaged rank appends the entry itself.
-void Reporter::tell_own_damage(Notice notice) {
+void Reporter::tell_own_damage(Notice notice, bool is_proof) {
   const std::int64_t step = notice.step.value_or(step_);
   const int own = ranks_.own_job_rank();
   notice.is_local = true;
   notice.job_ranks = {own};
-  tell(notice, {{"failed", true}});
+  tell(notice, failure_fields(is_proof));
   bool is_shared = false;
   if (!log_->is_open()) block([&] { is_shared = log_->shares_file(); });
   const std::string key = concat("ruin/", record_.resumptions(), "/", step);
   if (!is_shared || first_in_store(key, concat(own)) != concat(own)) return;
   const Warning warning = worded(notice);
-  const Json fields{{"step", step},         {"code", warning.code}, {"said", warning.said},
-                    {"seen", warning.seen}, {"failed", true},       {"job_ranks", notice.job_ranks},
-                    {"is_last", true}};
+  const Json fields = joined({{"step", step},
+                              {"code", warning.code},
+                              {"said", warning.said},
+                              {"seen", warning.seen},
+                              {"job_ranks", notice.job_ranks},
+                              {"is_last", true}},
+                             failure_fields(is_proof));
   try {
     block([&] {
       append_entry(log_->path().value(), entry_of(message_of(notice.code).event, {}, fields));

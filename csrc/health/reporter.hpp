@@ -72,6 +72,8 @@ class Reporter {
   void start_log();
   /// Writes an entry to the run log, if this process has one.
   void write(const std::string& event, const Json& fields);
+  /// Like write(), but also on another rank whose host shares the file, and after the run's end.
+  void write_from_any_rank(const std::string& event, const Json& fields);
   /// Repeats failed writes.
   void flush_log();
   /// Logs that a checkpoint is loaded that was saved before `step`.
@@ -94,7 +96,8 @@ class Reporter {
   /// Logs a message and writes its entry, with `more` fields. Returns whether it was due.
   bool tell(const Notice& notice, Json more = {});
   /// Logs that the run has failed for what only this rank knows.
-  void tell_own_damage(Notice notice);
+  /// @param is_proof  as in Failed
+  void tell_own_damage(Notice notice, bool is_proof = true);
   /// Logs a message on this rank, whichever it is, and passes it to record_warning().
   void say(const std::string& code, const Json& values, std::vector<int> job_ranks = {});
   void say(const Warning& warning);

@@ -22,9 +22,9 @@ struct Settings {
   /// If false, no verdict excludes a gradient. That lowers f, and an attacker can forge verdicts.
   bool trusts_ranks = true;
 
-  /// Whether damage that the program may have caused counts as lasting. Under kThrowIfDamaged, the
-  /// default, that would stop healthy jobs.
-  bool counts_unproven_damage() const { return on_fault != OnFault::kThrowIfDamaged; }
+  /// Whether damage that the program may have caused counts as lasting. That stops healthy jobs,
+  /// and rejects their checkpoints.
+  bool counts_unproven_damage() const { return on_fault == OnFault::kThrow; }
 };
 
 /// Gives an omitted option the value of its environment variable, or else its default. By default,

@@ -197,9 +197,9 @@ void Verdicts::take_damage(const std::string& source, const Damaged& damage) {
 void Verdicts::take_last_damage(const std::string& source, Notice notice, bool is_lasting) {
   const std::int64_t step = notice.step.value_or(reporter_.step());
   const bool is_known = std::ranges::contains(record_.failing(), source);
-  record_.note(source, Failed{step});
+  record_.note(source, Failed{.step = step, .is_proof = is_lasting});
   if (is_lasting) record_.note_damage(source, standing_of_damage(step, notice));
-  if (is_lasting || !is_known) reporter_.tell_own_damage(std::move(notice));
+  if (is_lasting || !is_known) reporter_.tell_own_damage(std::move(notice), is_lasting);
 }
 
 void Verdicts::distrust(const std::string& source, const Distrusted& found) {

@@ -67,19 +67,16 @@ def sharded_state(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[st
 
 
 def save(
-    path: Path, model: nn.Module, optimizer: torch.optim.Optimizer, rest: dict[str, Any]
+    path: Path, model: nn.Module, optimizer: torch.optim.Optimizer, robust: Any, step: int
 ) -> None:
     """Saves a file, or a folder of shards. A crash never leaves half a checkpoint under `path`."""
-    partial = path.with_name(f"{path.name}.partial")
-    if isinstance(model, FSDPModule):
-        dcp.save(sharded_state(model, optimizer) | rest, checkpoint_id=partial)
-    elif dist.get_rank() == 0:
-        torch.save(
-            {"model": model.state_dict(), "optimizer": optimizer.state_dict()} | rest, partial
-        )
-    if dist.get_rank() == 0:
-        shutil.rmtree(path, ignore_errors=True)  # An earlier run may have saved a damaged one.
-        partial.replace(path)
+    with robust.saving(path, all_ranks=True) as new:
+        rest = {"byzccl": robust.state_dict(), "step": step}
+        if isinstance(model, FSDPModule):
+            dcp.save(sharded_state(model, optimizer) | rest, checkpoint_id=new)
+        elif dist.get_rank() == 0:
+            state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+            torch.save(state | rest, new)
 
 
 def delete_old(folder: Path, log: Path, keep: int) -> None:
@@ -152,9 +149,8 @@ def main() -> int:
             loss.backward()
             optimizer.step()
             if (done := step + 1) % args.save_every == 0 or done == args.steps:
-                robust.check_model()  # It repairs a damaged replica, which the save would refuse.
                 path = args.out / f"checkpoint-{done}{'' if args.fsdp else '.pt'}"
-                save(path, model, optimizer, {"byzccl": robust.state_dict(), "step": done})
+                save(path, model, optimizer, robust, done)
                 if dist.get_rank() == 0:
                     delete_old(args.out, log, args.keep)
                     print(f"step {done}: loss {loss:.3f}, altered {robust.altered}", flush=True)

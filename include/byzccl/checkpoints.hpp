@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Chooses the checkpoint from which a job should resume, by its files' times and the run log.
+// Chooses the checkpoint from which a job should resume, by the run log.
 // docs/reference/operations.md defines which checkpoints are clean.
 
 #pragma once
@@ -23,7 +23,7 @@ enum class CheckpointStatus : std::uint8_t {
 
 struct Checkpoint {
   std::filesystem::path path;
-  double time = 0;  ///< the Unix time at which its last file was written
+  double time = 0;  ///< a Unix time: as the log has recorded it, or that of its first file
   CheckpointStatus status = CheckpointStatus::kUnchecked;
 };
 
@@ -44,13 +44,15 @@ struct CheckpointOptions {
 /// Returns the newest checkpoint in `folder` that the run log shows to be clean, if there is one.
 ///
 /// A checkpoint is clean if it was saved before a check that all ranks passed, by a run that did
-/// not resume from a damaged one. Only the times of the files are read, so a copy must keep them.
-/// The call changes no file and does not communicate. Before a job's first run, the folder and the
-/// log need not exist. If it returns nothing although list_checkpoints() finds some, a job should
-/// stop instead of starting from scratch.
+/// not resume from a damaged one. One from RobustDataParallel::save_checkpoint() is known by its
+/// content, and any other by the times of its files. The call changes no checkpoint and does not
+/// communicate. Before a job's first run, the folder and the log need not exist. If it returns
+/// nothing although list_checkpoints() finds some, a job should stop instead of starting from
+/// scratch.
 /// @param log  the file that all runs of the job were given as their log. Its rotated parts and the
 ///             logs of the job's other models are read too.
-/// @throws InvalidArgument if `log` is no run log, or the pattern is empty or absolute
+/// @throws InvalidArgument if `log` is no run log, if the pattern is empty or absolute, or if the
+///                         choice would rest on times that contradict the steps in the names
 /// @throws std::filesystem::filesystem_error if a file cannot be read
 std::optional<std::filesystem::path> newest_clean_checkpoint(const std::filesystem::path& folder,
                                                              const std::filesystem::path& log,
@@ -58,7 +60,7 @@ std::optional<std::filesystem::path> newest_clean_checkpoint(const std::filesyst
 
 /// Returns the checkpoints in `folder`, the newest first. There are none before a job's first run.
 /// @param pattern  as in CheckpointOptions
-/// @throws as newest_clean_checkpoint()
+/// @throws as newest_clean_checkpoint(), except for times that contradict the names
 std::vector<Checkpoint> list_checkpoints(const std::filesystem::path& folder,
                                          const std::filesystem::path& log,
                                          const std::optional<std::string>& pattern = std::nullopt);
@@ -68,7 +70,7 @@ std::vector<Checkpoint> list_checkpoints(const std::filesystem::path& folder,
 /// It leaves out the newest `keep`, the newest clean one, and the one that a restart would take if
 /// a fault were found now. Call it on one rank, after a save.
 /// @param pattern  as in CheckpointOptions. It has no default, which would also match other files.
-/// @throws as newest_clean_checkpoint(), and InvalidArgument if `keep` is negative
+/// @throws as list_checkpoints(), and InvalidArgument if `keep` is negative
 std::vector<std::filesystem::path> deletable_checkpoints(const std::filesystem::path& folder,
                                                          const std::filesystem::path& log,
                                                          const std::string& pattern, int keep);

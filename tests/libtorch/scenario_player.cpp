@@ -157,6 +157,9 @@ class Job {
     std::shared_ptr<torch::nn::Module> wrapped = net_;
     if (program_.at("wraps_only_head")) wrapped = net_->head.ptr();
     replica_.emplace(wrapped, world_.group, options_of(scenario.at("options")));
+    if (!program_.at("has_average")) return;
+    average_ = net_->head->weight.detach().clone();
+    replica_->add_copy({{"head.weight", average_}});
   }
 
   json play(const json& run) {
@@ -165,7 +168,11 @@ class Job {
     std::string error;
     int step = run.at("first");
     try {
-      for (; step < run.at("end"); ++step) take_step(step, events_of(run, world_.rank, step));
+      for (; step < run.at("end"); ++step) {
+        const Events events = events_of(run, world_.rank, step);
+        const auto work = [&] { take_step(step, events); };
+        events.contains("allow_damage") ? replica_->allow_damage(work) : work();
+      }
       if (program_.at("closes")) replica_->close();
     } catch (const byzccl::CollectiveError&) {
       error = "CollectiveError";
@@ -231,13 +238,15 @@ class Job {
     net_->save(archive);
     optimizers_.front()->save(archive);
     replica_->save(archive);
-    archive.save_to(checkpoint());
+    replica_->save_checkpoint(checkpoint(),
+                              [&](const auto& file) { archive.save_to(file.string()); });
   }
 
-  void load() {
+  void load(bool is_only_model) {
     torch::serialize::InputArchive archive;
     archive.load_from(checkpoint());
     net_->load(archive);
+    if (is_only_model) return;
     optimizers_.front()->load(archive);
     replica_->load(archive);
   }
@@ -249,7 +258,7 @@ class Job {
       for (const at::Tensor& each : net_->body->parameters())
         each.requires_grad_(events.contains("unfreeze"));
     }
-    if (events.contains("load")) load();
+    if (events.contains("load") || events.contains("restore")) load(events.contains("restore"));
     if (events.contains("flip_weight")) flip(weight);
     if (events.contains("flip_state")) {
       auto& state = *optimizers_.back()->state().at(weight.unsafeGetTensorImpl());
@@ -310,6 +319,7 @@ class Job {
         skipped_.insert(step);
       }
     }
+    if (average_.defined()) average_.lerp_(net_->head->weight.detach(), 0.01);
   }
 
   json health() {
@@ -342,6 +352,7 @@ class Job {
   const at::ScalarType dtype_;
   const std::shared_ptr<Net> net_;
   std::vector<std::unique_ptr<torch::optim::Optimizer>> optimizers_;
+  at::Tensor average_;
   std::vector<int> called_for_;
   std::set<int> skipped_;
   std::atomic<bool> is_link_bad_ = false;

@@ -320,8 +320,30 @@ class RobustDataParallel {
   ///
   /// It first searches this rank's model for damage, and the last reductions for a wrong sum. So
   /// call it before the archive is written.
-  /// @throws FaultyDeviceError once for such damage, as `on_fault` says. A second call stores it.
+  /// @throws FaultyDeviceError for such damage, as `on_fault` says, except in allow_damage()
   void save(::torch::serialize::OutputArchive& archive);
+  /// Saves a checkpoint of any format, which is a file or a folder. It needs no other rank.
+  ///
+  ///     replica.save_checkpoint(path, [&](const auto& file) { archive.save_to(file.string()); });
+  ///
+  /// It searches the model as save() does, and gives `write` another path. That then replaces
+  /// `path`, and the run log records its step and content. After an exception, `path` stays as it
+  /// was.
+  /// @throws FaultyDeviceError as save()
+  /// @throws InvalidArgument   if nothing is written, or `path` holds the run log or the working
+  ///                           directory
+  /// @throws std::filesystem::filesystem_error
+  void save_checkpoint(const std::filesystem::path& path,
+                       const std::function<void(const std::filesystem::path&)>& write);
+  /// Runs `work`, in which the program deals with a damaged model itself. No save is refused in it,
+  /// and damage in its steps stops no job. A faulty device or a wrong collective still does. If it
+  /// has steps or check_model(), call it on all ranks.
+  void allow_damage(const std::function<void()>& work);
+  /// Lets checks and saves also search a copy of the module, such as a moving average. No repair
+  /// reaches a copy, so the job stops if it has taken over the damage of a replica.
+  ///
+  ///     replica.add_copy(named_tensors(average->named_parameters()));
+  void add_copy(const NamedTensors& parameters);
   /// Continues from a save(). Call it on all ranks between two steps. It warns if the archive has
   /// no such state or none of this rank's momentum, or if another number of ranks has saved it.
   /// It resets whatever the archive lacks to its initial value.

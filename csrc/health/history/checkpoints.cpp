@@ -6,7 +6,10 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <charconv>
 #include <cstdio>
+#include <map>
+#include <ranges>
 #include <set>
 #include <span>
 #include <string_view>
@@ -59,18 +62,16 @@ std::vector<Path> children_of(const Path& folder) {
   return children;
 }
 
-/// Returns when a file, or the last file in a folder, was written.
-std::optional<double> time_of(const Path& path) {
-  const auto status = status_of(path);
-  if (status && S_ISREG(status->st_mode)) {
-    return static_cast<double>(status->st_mtim.tv_sec) +
-           1e-9 * static_cast<double>(status->st_mtim.tv_nsec);
+/// Adds when each file at or below `path` was written.
+void add_times(const Path& path, std::set<double>& times) {
+  if (const auto status = status_of(path); status && S_ISREG(status->st_mode)) {
+    times.insert(static_cast<double>(status->st_mtim.tv_sec) +
+                 1e-9 * static_cast<double>(status->st_mtim.tv_nsec));
+    return;
   }
-  std::optional<double> newest;
   for (const Path& child : children_of(path)) {
-    if (!(is_link(child) && is_folder(child))) newest = std::max(newest, time_of(child));
+    if (!(is_link(child) && is_folder(child))) add_times(child, times);
   }
-  return newest;
 }
 
 bool has_usual_name(const Path& path) {
@@ -132,7 +133,10 @@ std::set<Path> matches_of(const Path& folder, const std::string& pattern) {
   std::set<Path> matches;
   add_matches(folder, parts, matches);
   std::erase_if(matches, [&](const Path& path) {
-    return is_unfinished(path) && !pattern.ends_with(path.extension().string());
+    return std::ranges::any_of(path.lexically_relative(folder), [&](const Path& part) {
+      const std::string suffix = part.extension().string();
+      return is_unfinished(part) && !pattern.ends_with(suffix) && !pattern.contains(suffix + "/");
+    });
   });
   return matches;
 }
@@ -145,23 +149,142 @@ std::set<Path> usual_names_in(const Path& folder) {
   return paths;
 }
 
+/// A checkpoint, with the evidence on when it was saved.
+struct Found {
+  Path path;
+  /// From its identity, or else those of its files. The first one dates it, and the worst one gives
+  /// its status, so a later file makes it neither newer nor cleaner.
+  std::set<double> times = {};
+  bool has_identity = false;
+  bool is_altered = false;  ///< It has not the content that was saved under its name.
+  /// Whether it lacks an identity, and has appeared after the last entry of a run that gives one.
+  bool is_foreign = false;
+  /// The text before the step or epoch in its name, and that number.
+  std::optional<std::pair<std::string, double>> progress = std::nullopt;
+  Path contradicted_by =
+      {};  ///< another checkpoint, if their times and names are in opposite order
+  History::Judgement judgement = {};
+};
+
+/// Returns 0 unless `path` may be that checkpoint, and more the more of their names agree.
+int likeness(const Path& recorded, const Path& path, const Path& parent) {
+  if (recorded.filename() == path.filename())
+    return recorded.parent_path().filename() == parent ? 3 : 2;
+  const bool is_renamed = recorded.extension() == path.extension() &&
+                          path.filename().string().starts_with(recorded.stem().string() + ".");
+  return is_renamed ? 1 : 0;
+}
+
+/// A pattern may match one file of the checkpoint that was recorded. A program may delete some of
+/// its files, such as the optimizer's state.
+void identify(Found& found, const Path& folder, const History& history) {
+  bool has_changed = false;
+  Path path = folder;
+  for (const Path& part : found.path.lexically_relative(folder)) {
+    path /= part;
+    std::map<std::string, Identity::Content> read;
+    const Path parent = std::filesystem::weakly_canonical(path.parent_path()).filename();
+    int best = 0;
+    for (const Identity& each : history.identities(path) | std::views::reverse) {
+      const int own = likeness(each.path, path, parent);
+      if (own <= best) continue;
+      bool has_equal = false;
+      bool has_other = false;
+      for (const Identity::Content& content : each.contents) {
+        if (!read.contains(content.file)) read[content.file] = content_of(path, content.file);
+        if (read[content.file].size >= 0)
+          (read[content.file] == content ? has_equal : has_other) = true;
+      }
+      has_changed |= has_other && own == 3;
+      if (has_other || !has_equal) continue;
+      found.times = {each.began, each.time};
+      best = own;
+    }
+    found.has_identity = best > 0;
+    if (found.has_identity) return;
+  }
+  add_times(found.path, found.times);
+  if (found.times.empty()) return;
+  const std::optional<double> until = history.recorded_until(*found.times.begin());
+  found.is_altered = has_changed && until;
+  found.is_foreign = until && *found.times.begin() > *until && !found.is_altered;
+}
+
+/// A program may also save in turn to a few names such as ckpt_0 and ckpt_1.
+std::optional<std::pair<std::string, double>> progress_in(const std::string& name) {
+  constexpr const char* kDigits = "0123456789";
+  constexpr double kMostTurns = 10;
+  for (std::size_t at = name.find_first_of(kDigits); at != std::string::npos;
+       at = name.find_first_of(kDigits, name.find_first_not_of(kDigits, at))) {
+    const std::string before = name.substr(0, at);
+    const std::string word = before.substr(0, before.find_last_not_of("-_=") + 1);
+    const auto follows = [&](std::initializer_list<const char*> words) {
+      return std::ranges::any_of(words, [&](const char* each) { return word.ends_with(each); });
+    };
+    double number = 0;
+    std::from_chars(&name[at],
+                    name.data() + std::min(name.find_first_not_of(kDigits, at), name.size()),
+                    number);
+    const bool is_counter = word.empty() || follows({"checkpoint", "ckpt", "/"});
+    if (follows({"step", "epoch", "iter"}) || (is_counter && number >= kMostTurns))
+      return std::pair(before, number);
+  }
+  return std::nullopt;
+}
+
+/// Without a restart, a job saves its steps in ascending order. @param all  the newest first
+void find_contradictions(std::vector<Found>& all, const History& history) {
+  std::map<std::string, Found*> highest;
+  for (Found& each : all | std::views::reverse) {
+    if (!each.progress || each.is_foreign) continue;
+    Found*& other = highest.try_emplace(each.progress->first, &each).first->second;
+    if (each.progress >= other->progress ||
+        history.has_restart(*other->times.begin(), *each.times.begin())) {
+      other = &each;
+      continue;
+    }
+    if (!each.has_identity) each.contradicted_by = other->path;
+    if (!other->has_identity) other->contradicted_by = each.path;
+  }
+}
+
+History::Judgement judge(const Found& found, const History& history) {
+  std::vector<History::Judgement> all;
+  if (found.is_altered) all.push_back({CheckpointStatus::kMayBeDamaged});
+  if (!found.contradicted_by.empty()) all.push_back({CheckpointStatus::kUnchecked});
+  for (const double time : found.times) all.push_back(history.judge(time));
+  return std::ranges::max(all, {}, [](const History::Judgement& each) {
+    return std::tuple(each.status, !each.gap.empty(), each.is_shared);
+  });
+}
+
+/// Returns the newest first.
+std::vector<Found> find_all(const Path& folder, const std::optional<std::string>& pattern,
+                            const History& history) {
+  std::vector<Found> all;
+  for (const Path& path : pattern ? matches_of(folder, *pattern) : usual_names_in(folder)) {
+    Found found{.path = path, .progress = progress_in(path.lexically_relative(folder).string())};
+    if (status_of(path)) identify(found, folder, history);
+    if (!found.times.empty()) all.push_back(std::move(found));
+  }
+  std::ranges::sort(all, std::greater(), [](const Found& x) {
+    return std::tuple(!x.is_foreign, *x.times.begin(), x.progress, x.path);
+  });
+  find_contradictions(all, history);
+  for (Found& each : all) each.judgement = judge(each, history);
+  return all;
+}
+
 }  // namespace saved_files
 }  // namespace
 
 std::vector<Checkpoint> checkpoints_in(const std::filesystem::path& folder,
                                        const std::optional<std::string>& pattern,
                                        const History& history) {
-  const std::set<std::filesystem::path> paths =
-      pattern ? saved_files::matches_of(folder, *pattern) : saved_files::usual_names_in(folder);
-  std::vector<Checkpoint> found;
-  for (const std::filesystem::path& path : paths) {
-    if (const std::optional<double> time = saved_files::time_of(path))
-      found.push_back({path, *time, history.judge(*time).status});
-  }
-  std::ranges::sort(found, [](const Checkpoint& a, const Checkpoint& b) {
-    return std::tie(a.time, a.path) > std::tie(b.time, b.path);
-  });
-  return found;
+  std::vector<Checkpoint> all;
+  for (const saved_files::Found& each : saved_files::find_all(folder, pattern, history))
+    all.push_back({each.path, *each.times.begin(), each.judgement.status});
+  return all;
 }
 
 std::optional<std::filesystem::path> choose_checkpoint(const std::filesystem::path& folder,
@@ -169,28 +292,35 @@ std::optional<std::filesystem::path> choose_checkpoint(const std::filesystem::pa
                                                        const CheckpointOptions& options) {
   if (!std::filesystem::exists(folder)) return std::nullopt;
   const History history = read_history(log);
-  const std::vector<Checkpoint> found = checkpoints_in(folder, options.pattern, history);
+  using saved_files::Found;
+  const std::vector<Found> found = saved_files::find_all(folder, options.pattern, history);
   if (found.empty()) return std::nullopt;
   const CheckpointStatus worst =
       options.allow_unchecked ? CheckpointStatus::kUnchecked : CheckpointStatus::kClean;
-  const auto accepted =
-      std::ranges::find_if(found, [&](const Checkpoint& each) { return each.status <= worst; });
+  const auto accepted = std::ranges::find_if(found, [&](const Found& each) {
+    BYZCCL_CHECK(each.contradicted_by.empty(), "the times of ", each.path.string(), " and ",
+                 each.contradicted_by.string(),
+                 " contradict their names, as after a copy without times, and the run log has no "
+                 "record of them. Load one by its path, or move the others away");
+    return each.judgement.status <= worst;
+  });
   std::optional<std::filesystem::path> chosen;
   if (accepted != found.end()) chosen = accepted->path;
 
-  const Checkpoint& newest = found.front();
-  const History::Judgement judgement = history.judge(newest.time);
+  const Found& newest = found.front();
+  const History::Judgement& judgement = newest.judgement;
   const std::string remarks = history.remarks();
   const auto say = [&](const char* code) {
-    const bool is_unchecked = newest.status == CheckpointStatus::kUnchecked;
-    options.warn(
-        make_warning(code, {{"path", log.string()},
-                            {"newest", newest.path.string()},
-                            {"status", is_unchecked ? "is unchecked" : name_of(newest.status)},
-                            {"chosen", chosen.value_or("None").string()},
-                            {"remarks", remarks},
-                            {"gap", judgement.gap},
-                            {"case", "choice"}}));
+    const char* status = name_of(judgement.status);
+    if (judgement.status == CheckpointStatus::kUnchecked) status = "is unchecked";
+    if (newest.is_altered) status = "has changed since it was saved";
+    options.warn(make_warning(code, {{"path", log.string()},
+                                     {"newest", newest.path.string()},
+                                     {"status", status},
+                                     {"chosen", chosen.value_or("None").string()},
+                                     {"remarks", remarks},
+                                     {"gap", judgement.gap},
+                                     {"case", "choice"}}));
   };
   if (!judgement.gap.empty()) {
     say("log-incomplete");
@@ -234,15 +364,24 @@ std::vector<std::filesystem::path> deletable_checkpoints(const std::filesystem::
   BYZCCL_CHECK(keep >= 0, "keep must not be negative, got ", keep);
   if (!std::filesystem::exists(folder)) return {};
   const health::History history = health::read_history(log);
-  const std::vector<Checkpoint> found = health::checkpoints_in(folder, pattern, history);
-  const auto clean = std::ranges::find(found, CheckpointStatus::kClean, &Checkpoint::status);
+  using health::saved_files::Found;
+  const std::vector<Found> found = health::saved_files::find_all(folder, pattern, history);
+  const auto clean = std::ranges::find_if(
+      found, [](const Found& each) { return each.judgement.status == CheckpointStatus::kClean; });
   const auto fallback =
-      std::ranges::find_if(found, [worse = history.after_fault()](const Checkpoint& each) {
-        return worse.judge(each.time).status != CheckpointStatus::kMayBeDamaged;
+      std::ranges::find_if(found, [worse = history.after_fault()](const Found& each) {
+        return health::saved_files::judge(each, worse).status != CheckpointStatus::kMayBeDamaged;
       });
+  // A folder that is saved again and again may also keep an old file.
+  const auto last_written = std::ranges::max_element(found, {}, [](const Found& each) {
+    return std::pair(!each.is_foreign, *each.times.rbegin());
+  });
   std::vector<std::filesystem::path> others;
   for (auto each = found.begin(); each != found.end(); ++each) {
-    if (each - found.begin() >= keep && each != clean && each != fallback)
+    const bool is_needed = each - found.begin() < keep || each == clean || each == fallback;
+    const bool is_doubtful = !each->contradicted_by.empty();
+    if (is_doubtful && (is_needed || each == found.begin())) return {};
+    if (!is_needed && !is_doubtful && !each->is_foreign && (keep == 0 || each != last_written))
       others.push_back(each->path);
   }
   return others;

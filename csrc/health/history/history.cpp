@@ -25,7 +25,7 @@ Run::Devices devices_of(const Json& start) {
 /// A process may write the others while it exits, when its successor has already started.
 bool shows_training(const std::string& event, const Json& entry) {
   if (event == "warning") return field(entry, "code") == "saving-after-fault";
-  return event != "end" && event != "ended" && event != "judged";
+  return event != "end" && event != "ended" && event != "judged" && event != "saved";
 }
 
 bool is_failure(const std::string& event, const Json& entry) {
@@ -161,10 +161,12 @@ std::optional<std::size_t> History::add(std::size_t log, const Json& entry) {
   if (event == "start") return add_start(log, id, entry);
   const std::optional<double> time = logged::number_if_any(field(entry, "time"));
   // The step of a warning may predate a checkpoint, and must not count as a run's first.
-  const bool is_finding = event != "alive" && event != "warning" && !field(entry, "step").is_null();
+  const bool is_finding =
+      event != "alive" && event != "warning" && event != "saved" && !field(entry, "step").is_null();
   const std::int64_t step = is_finding ? logged::integer(field(entry, "step")) : 0;
   const bool trains = shows_training(event, entry);
   const std::optional<std::size_t> known = find(log, id);
+  if (event == "saved") add_save(entry, known);
   if (!known && !trains) return std::nullopt;
   const std::size_t first = known ? *known : begin_without_start(log, id, time.value_or(kLongAgo));
 
@@ -202,6 +204,16 @@ std::optional<std::size_t> History::add(std::size_t log, const Json& entry) {
   if (is_finding || (event != "warning" && entry.contains("failed")))
     add_finding(*run, entry, step);
   return first;
+}
+
+void History::add_save(const Json& entry, std::optional<std::size_t> run) {
+  try {
+    auto identity = entry.get<Identity>();
+    identities_[base_name(identity.path)].push_back(std::move(identity));
+  } catch (const Json::exception&) {
+    throw MalformedEntry("a value is missing or invalid");
+  }
+  if (run) latest(*run).writer.has_saves = true;
 }
 
 // Gaps
@@ -260,6 +272,7 @@ void History::add_finding(Run& run, const Json& entry, std::int64_t step) {
       for (const std::size_t each : logs_[run.log].open) runs_[each].add_failure(entry);
     }
   }
+  if (logged::is_true(field(entry, "unproven"))) run.add_doubt();
   if (const Json* const unseen = logged::find(entry, "unseen"))
     run.writer.unseen = logged::text(*unseen);
   note_incident(run, entry, step);

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 // What the entries of a run log say about the job's models at any time, across its restarts.
 //
-// A checkpoint is known only by the time at which it was saved, so every run that may have saved it
+// A checkpoint is judged by the time at which it was saved, so every run that was training then
 // must vouch for it. Where entries are missing, the worst that they could have said is assumed.
 
 #pragma once
@@ -13,11 +13,14 @@
 #include <map>
 #include <optional>
 #include <set>
+#include <span>
 #include <string>
+#include <tuple>
 #include <vector>
 
 #include "csrc/health/advice.hpp"
 #include "csrc/health/history/entries.hpp"
+#include "csrc/health/history/identity.hpp"
 #include "csrc/health/history/parts.hpp"
 #include "csrc/health/history/run.hpp"
 #include "csrc/health/json.hpp"
@@ -53,6 +56,12 @@ class History {
 
   /// Judges a checkpoint that was saved at that Unix time.
   Judgement judge(double saved) const;
+  /// Returns the recorded checkpoints with the same base_name(), the oldest first.
+  std::span<const Identity> identities(const std::filesystem::path& checkpoint) const;
+  /// If the run at that time records its checkpoints, returns the time of its last entry.
+  std::optional<double> recorded_until(double time) const;
+  /// Whether a start or a load lies between these times, so that the steps may have gone back.
+  bool has_restart(double after, double until) const;
   /// Returns the history in which every current run has just confirmed a fault.
   History after_fault() const;
   bool has_runs() const;
@@ -77,6 +86,12 @@ class History {
   std::string remark_on(std::size_t run, const Json& fault) const;
   /// Returns what the newest run adds to a statement about the clean step, or an empty text.
   std::string remarks() const;
+
+  /// All of its state, for a Summary.
+  auto members(this auto& self) {
+    return std::tie(self.runs_, self.logs_, self.starts_, self.releases_, self.identities_,
+                    self.last_attempt_);
+  }
 
  private:
   struct Confirmed {
@@ -104,6 +119,7 @@ class History {
   void reach(Run& run, std::int64_t step);
   void find_parent(Run& run, std::int64_t step, std::optional<double> clean_time);
   void add_finding(Run& run, const Json& entry, std::int64_t step);
+  void add_save(const Json& entry, std::optional<std::size_t> run);
   void lose_entries(Run& run, const std::string& what);
   void count_entries(Run& run, std::int64_t last);
   void void_checks_before_loads(const Run& run);
@@ -116,8 +132,9 @@ class History {
   /// Each start and each load of a state begins an element. A `run` is the index of its first one.
   std::vector<Run> runs_;
   std::map<std::size_t, Log> logs_;
-  std::multimap<double, std::size_t> starts_;  // the runs, by the time of their start
-  std::map<Machine, double> releases_;         // the time of the last one
+  std::multimap<double, std::size_t> starts_;                // the runs, by the time of their start
+  std::map<Machine, double> releases_;                       // the time of the last one
+  std::map<std::string, std::vector<Identity>> identities_;  // by base_name()
   Json last_attempt_;
 };
 

@@ -110,6 +110,30 @@ History::Judgement History::judge(double saved) const {
   return worst.value_or(Judgement());
 }
 
+std::span<const Identity> History::identities(const std::filesystem::path& checkpoint) const {
+  const auto found = identities_.find(base_name(checkpoint));
+  return found == identities_.end() ? std::span<const Identity>() : found->second;
+}
+
+std::optional<double> History::recorded_until(double time) const {
+  std::optional<double> last;
+  for (const Run& run : runs_) {
+    if (run.writer.has_saves && run.began <= time && time < end_of(run))
+      last = std::max(last, std::optional(run.last_time));
+  }
+  return last;
+}
+
+bool History::has_restart(double after, double until) const {
+  const auto is_between = [&](double time) { return after < time && time <= until; };
+  const auto overlaps = [&](const Run::Span& x) {
+    return x.from.time < until && after < x.to.time;
+  };
+  return std::ranges::any_of(runs_, [&](const Run& run) {
+    return is_between(run.began) || std::ranges::any_of(run.abandoned, overlaps);
+  });
+}
+
 /// @param own  what the run itself says about one of its checkpoints
 History::Judgement History::with_later_runs(const Run& run,
                                             std::optional<CheckpointStatus> own) const {

@@ -7,12 +7,14 @@
 #include <algorithm>
 #include <cerrno>
 #include <future>
+#include <ranges>
 #include <string>
 #include <string_view>
 #include <thread>
 #include <utility>
 
 #include "csrc/health/history/parts.hpp"
+#include "csrc/health/history/summary.hpp"
 
 namespace byzccl::health {
 
@@ -28,6 +30,16 @@ class LogReader::Text {
   /// What was read, and has not been removed by the caller.
   std::string& unused() { return unused_; }
   bool is_broken_gzip() const { return is_broken_gzip_; }
+
+  /// Returns where unused() begins, or nothing unless it is a plain file.
+  std::optional<std::int64_t> offset() const {
+    if (!S_ISREG(opened_.st_mode) || gzdirect(file_.get()) == 0) return std::nullopt;
+    return gztell(file_.get()) - std::ssize(unused_);
+  }
+  void seek(std::int64_t offset) {
+    gzdirect(file_.get());  // Until zlib knows that the file is plain, it would read up to there.
+    if (gzseek(file_.get(), offset, SEEK_SET) != offset) fail();
+  }
 
   /// Returns false at the end.
   bool read_more() {
@@ -112,6 +124,33 @@ void LogReader::read(const Listener* listener) {
   }
 }
 
+void LogReader::read_with_summary() {
+  constexpr std::int64_t kMostBytesBehind = 4 << 20;
+  const std::vector<LogParts> all = parts_of_log(path_);
+  if (std::optional<Summary> summary = read_summary(all)) {
+    history_ = std::move(summary->history);
+    for (const auto& [parts, position] : std::views::zip(all, summary->positions)) {
+      Log& log = logs_.emplace_back(
+          Log{logs_.size(), parts.path, nullptr, position.line, position.earlier_lines});
+      if (position.offset < 0) continue;
+      log.text = std::make_unique<Text>(parts.path);
+      log.text->seek(position.offset);
+    }
+  }
+  read();
+  // A strict reader must still get to see a malformed entry.
+  if (bytes_read_ < kMostBytesBehind || has_malformed_entry_ || !history_.has_runs() ||
+      logs_.size() != all.size())
+    return;
+  Summary summary{{}, history_};
+  for (const Log& log : logs_) {
+    const std::optional<std::int64_t> offset = log.text ? log.text->offset() : -1;
+    if (!offset || (log.text && log.text->is_replaced())) return;
+    summary.positions.push_back({*offset, log.line, log.earlier_lines});
+  }
+  write_summary(all, summary);
+}
+
 void LogReader::read_part(Log& log, const std::filesystem::path& path, const Listener* listener) {
   log.text = std::make_unique<Text>(path);
   log.earlier_lines += std::exchange(log.line, 1) - 1;
@@ -132,6 +171,7 @@ void LogReader::read_text(Log& log, const Listener* listener) {
     const std::size_t whole = text.rfind('\n') + 1;
     take_lines(log, std::string_view(text).substr(0, whole), listener);
     text.erase(0, whole);
+    bytes_read_ += static_cast<std::int64_t>(whole);
   }
   if (has_grown) {  // The last line lacks its end, but may have whole entries.
     const std::vector<LinePart> parts = parse_line(text, listener != nullptr);
@@ -201,6 +241,7 @@ void LogReader::take(Log& log, const LinePart& part, const Listener* listener) {
     const std::optional<std::size_t> run = history_.add(log.index, entry);
     if (run && listener != nullptr) listener->entry(*run, entry);
   } catch (const MalformedEntry& error) {
+    has_malformed_entry_ = true;
     if (!is_strict_) return skip(log, Unreadable::Kind::kUnknown);
     constexpr std::size_t kQuotedBytes = 80;
     throw InvalidArgument(concat(log.place(), " cannot be read: byzccl has not written the entry ",
@@ -229,7 +270,7 @@ History LogReader::history() const {
 
 History read_history(const std::filesystem::path& log, bool is_strict) {
   LogReader reader(log, is_strict);
-  reader.read();
+  reader.read_with_summary();
   return reader.history();
 }
 

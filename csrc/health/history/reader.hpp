@@ -41,6 +41,10 @@ class LogReader {
   /// @throws InvalidArgument, std::filesystem::filesystem_error
   void read(const Listener* listener = nullptr);
 
+  /// Like the first read(), but it continues from the log's Summary, and renews that if it is far
+  /// behind. So it counts only the skipped lines after the summary.
+  void read_with_summary();
+
   /// The entries so far.
   const History& so_far() const { return history_; }
   /// Returns the history if nothing more is written, so that an unfinished entry is a gap.
@@ -69,13 +73,15 @@ class LogReader {
   bool is_strict_;
   History history_;
   std::vector<Log> logs_;
+  std::int64_t bytes_read_ = 0;
   bool exists_ = false;
   bool has_other_text_ = false;
+  bool has_malformed_entry_ = false;
   std::int64_t skipped_lines_ = 0;
   std::optional<std::int64_t> first_skipped_line_;
 };
 
-/// Reads a log once. @throws as LogReader::read()
+/// Reads a log with its summary. @throws as LogReader::read()
 History read_history(const std::filesystem::path& log, bool is_strict = true);
 
 }  // namespace byzccl::health

@@ -48,7 +48,17 @@ void Run::add_check(std::int64_t step, const Json& entry) {
     failed_at = std::max(failed_at, step - 1);  // A second comparison may let this check pass.
   } else if (clean && (writer.id.empty() ? clean->step == step : clean->step > failed_at)) {
     recover(*clean);
+  } else if (logged::is_true(field(entry, "unproven")) && step > failed_at) {
+    recover({last_time, step});  // The job may never pass a check again.
   }
+  if (is_passed && clean && !doubts.empty() && doubts.back().to.time == kNever &&
+      clean->step > doubts.back().from.step)
+    doubts.back().to = *clean;
+}
+
+void Run::add_doubt() {
+  if (doubts.empty() || doubts.back().to.time != kNever)
+    doubts.push_back({clean.value_or(Point()), {kNever, INT64_MAX}});
 }
 
 void Run::add_failure(const Json& entry) {
@@ -105,7 +115,8 @@ std::optional<CheckpointStatus> Run::status(double saved) const {
       (failed_since && saved > failed_since->time)) {
     return CheckpointStatus::kMayBeDamaged;
   }
-  if (std::ranges::any_of(abandoned, covers)) return CheckpointStatus::kUnchecked;
+  if (std::ranges::any_of(abandoned, covers) || std::ranges::any_of(doubts, covers))
+    return CheckpointStatus::kUnchecked;
   if (saved <= failed_since.value_or(clean.value_or(Point())).time) return CheckpointStatus::kClean;
   return std::nullopt;
 }
@@ -118,7 +129,8 @@ std::optional<CheckpointStatus> Run::status_of_step(std::int64_t step) const {
       (std::ranges::any_of(failures, covers) || (failed_since && step > failed_since->step))) {
     return CheckpointStatus::kMayBeDamaged;
   }
-  if (std::ranges::any_of(abandoned, covers)) return CheckpointStatus::kUnchecked;
+  if (std::ranges::any_of(abandoned, covers) || std::ranges::any_of(doubts, covers))
+    return CheckpointStatus::kUnchecked;
   if (clean && step <= clean->step) return CheckpointStatus::kClean;
   return failed_since ? std::optional(CheckpointStatus::kMayBeDamaged) : std::nullopt;
 }

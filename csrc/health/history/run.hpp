@@ -63,6 +63,7 @@ struct Run {
     std::optional<double> start_time;  ///< It is absent until the start is read.
     bool is_whole = false;             ///< whether that start was no repetition
     bool has_steps = false;
+    bool has_saves = false;  ///< whether it records its checkpoints
     std::shared_ptr<const Devices> devices = std::make_shared<Devices>();
     std::int64_t unlogged = kUnloggedSteps;
     bool has_device_errors = false;  ///< whether further ones could confirm a device
@@ -77,6 +78,8 @@ struct Run {
   void add_check(std::int64_t step, const Json& entry);
   /// Takes an entry after which the model may be damaged.
   void add_failure(const Json& entry);
+  /// Takes a finding that a healthy program may have caused.
+  void add_doubt();
   /// Takes an entry "judged".
   void add_judgement(std::int64_t step, const Json& entry);
   /// Takes the load of an unknown checkpoint. No later check has seen the values before it.
@@ -131,6 +134,7 @@ struct Run {
   std::int64_t failed_at = -1;
   std::vector<Span> failures;   ///< those that have ended
   std::vector<Span> abandoned;  ///< the steps before each add_unknown_load()
+  std::vector<Span> doubts;     ///< between the passed checks around each add_doubt()
   std::string gap;              ///< what is missing from its entries
   std::string inherited_gap;    ///< the same, if that is why it `began_damaged`
 

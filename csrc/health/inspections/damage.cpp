@@ -7,6 +7,7 @@
 #include <cstddef>
 #include <functional>
 #include <limits>
+#include <tuple>
 #include <utility>
 
 #include "csrc/health/inspections/replica_findings.hpp"
@@ -20,8 +21,9 @@ namespace {
 constexpr std::int64_t kStepsUntilFirstUpdate = 256;
 
 /// Damage to other tensors must not hide that to trained ones, because only that stops a job.
-std::pair<bool, Damage::Place> gravity_of(const Damage& damage) {
-  return {damage.is_trained && damage.place != Damage::Place::kMask, damage.place};
+std::tuple<bool, bool, Damage::Place> gravity_of(const Damage& damage) {
+  const bool is_mask = damage.place == Damage::Place::kMask;
+  return {damage.is_trained && !is_mask, damage.is_of_copy && !is_mask, damage.place};
 }
 
 std::optional<Damage> gravest_damage(const std::vector<Damage>& damages) {
@@ -62,6 +64,8 @@ bool have_replicas_failed(const Monitor& monitor) {
                              [](const std::string& each) { return each.starts_with(kReplicas); });
 }
 
+bool is_proof(const std::string& prospect) { return prospect != "untrained" && prospect != "mask"; }
+
 struct ProspectOfDamage {
   std::string name;           // the case of the message
   std::int64_t patience = 0;  // the steps within which the damage may still go
@@ -90,15 +94,16 @@ ProspectOfDamage prospect_of(const Monitor& monitor, const Damage& damage,
 
 Notice Damage::notice(std::int64_t step, const std::string& who,
                       const std::string& prospect) const {
-  return {
-      .code = size != 0 ? "parameter-jumped" : "non-finite-model",
-      .step = step,
-      .values = {{"who", who}, {"tensors", tensors}, {"size", size}, {"case", prospect}},
-      .fields = {{"failed", true}, {"may_heal", prospect == "replica" || prospect == "buffer"}}};
+  return {.code = size != 0 ? "parameter-jumped" : "non-finite-model",
+          .step = step,
+          .values = {{"who", who}, {"tensors", tensors}, {"size", size}, {"case", prospect}},
+          .fields = joined(failure_fields(is_proof(prospect)),
+                           {{"may_heal", prospect == "replica" || prospect == "buffer"}})};
 }
 
 bool Damage::can_last(const Monitor& monitor) const {
-  return is_trained || monitor.settings().counts_unproven_damage();
+  const bool has_copied_damage = is_of_copy && monitor.record().has_had_error();
+  return is_trained || has_copied_damage || monitor.settings().counts_unproven_damage();
 }
 
 void Damage::report_last(Monitor& monitor, std::int64_t step) const {
@@ -143,8 +148,8 @@ DamageJudge::Merged DamageJudge::merge(const ByRank<ValueSearch::Report>& report
   const auto gravity = [&](int rank) { return gravity_of(damage_of(rank).value_or(Damage())); };
   std::ranges::stable_sort(ranks, std::greater(), gravity);
   // A buffer of metrics on all ranks must not make one damaged replica look like a majority.
-  if (!ranks.empty() && gravity(ranks.front()).first)
-    std::erase_if(ranks, [&](int rank) { return !gravity(rank).first; });
+  if (!ranks.empty() && std::get<0>(gravity(ranks.front())))
+    std::erase_if(ranks, [&](int rank) { return !std::get<0>(gravity(rank)); });
   std::erase_if(masks, [](const Extreme& each) { return !std::isfinite(each.value); });
   if (!masks.empty()) gaps.insert(kHugeConstants);
   return {ranks, ranks.empty() ? std::nullopt : damage_of(ranks.front()), gaps, has_read, masks};
@@ -159,7 +164,7 @@ Findings DamageJudge::ruin(const Monitor& monitor, std::int64_t step, const Merg
   if (damage.can_last(monitor))
     return {Damaged{.step = step, .notice = damage.notice(step, who), .source = kFiniteValues}};
   if (is_failing(monitor)) return {};
-  return {Failed{step, damage.notice(step, who, "untrained")}};
+  return {Failed{step, damage.notice(step, who, "untrained"), {}, /*is_proof=*/false}};
 }
 
 Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Merged& merged,
@@ -193,10 +198,11 @@ Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Mer
   const ProspectOfDamage prospect = prospect_of(monitor, damage, ranks, repairs);
   if (step - began >= prospect.patience) {
     found.emplace_back(Damaged{step, damage.notice(step, who)});
-  } else if (before.empty() && (can_last || !is_failing(monitor))) {
-    found.emplace_back(Failed{step, damage.notice(step, who, prospect.name)});
   } else {
-    found.emplace_back(Failed{step});
+    Failed failed{.step = step, .is_proof = is_proof(prospect.name)};
+    if (before.empty() && (can_last || !is_failing(monitor)))
+      failed.notice = damage.notice(step, who, prospect.name);
+    found.emplace_back(std::move(failed));
   }
   return found;
 }

@@ -40,6 +40,8 @@ struct Damage {
   /// Whether the job trains that tensor, as it does parameters, their state and running statistics.
   /// A healthy program may write anything to the others, such as 0 / 0 to a buffer of metrics.
   bool is_trained = true;
+  /// Whether it is in a copy of the model, such as a moving average. No repair reaches that.
+  bool is_of_copy = false;
 
   /// Whether it can count as lasting, and so stop the job.
   bool can_last(const Monitor& monitor) const;
@@ -54,7 +56,7 @@ struct Damage {
   /// Reports what this rank has found alone at the end of the job, if that spoils a checkpoint.
   void report_last(Monitor& monitor, std::int64_t step) const;
 };
-BYZCCL_JSON_FIELDS(Damage, tensors, place, size, is_trained)
+BYZCCL_JSON_FIELDS(Damage, tensors, place, size, is_trained, is_of_copy)
 
 /// The result of one rank's search.
 struct ValueSearch {

@@ -38,14 +38,14 @@ bool has_no_gradient(const Step& step, bool has_subgroups) {
 
 void LostUpdates::Run::add(const Update& update, bool was_skipped) {
   if (!was_skipped && update.empty_steps < update.steps) {
-    updates = non_finite_steps = 0;
+    updates = applied = non_finite_steps = 0;
     if (!update.has_non_finite || has_learned) {
       has_learned = true;
       long_run = kLongRun;
     }
     return;
   }
-  if (updates == 0) first = update.first;
+  if (!was_skipped && applied++ == 0) first = update.first;
   ++updates;
   non_finite_steps = update.has_non_finite ? non_finite_steps + update.steps : 0;
 }
@@ -66,7 +66,10 @@ void LostUpdates::note_end(std::int64_t next_step, bool was_skipped) {
 Findings LostUpdates::after_step(const Monitor& monitor, const Step& step, const Seen& seen) {
   const std::int64_t number_in_checks = step.number - seen.replays;
   if (seen.own_run == 0 && seen.replays > 0) before_own_run_ = number_in_checks;
-  if (!first_ && seen.own_run >= kMostLost) {
+  const bool is_allowed = monitor.allows_damage(step.number);
+  allowed_own_run_ = is_allowed ? seen.own_run : std::min(allowed_own_run_, seen.own_run);
+  if (is_allowed) run_.applied = 0;
+  if (!first_ && seen.own_run - allowed_own_run_ >= kMostLost) {
     const std::int64_t steps = std::max<std::int64_t>(seen.reductions_per_update(), 1);
     first_ = std::max(before_own_run_, number_in_checks + 1 - seen.own_run * steps);
   }
@@ -91,19 +94,18 @@ void LostUpdates::end_update(std::int64_t step, bool was_skipped, bool is_seen, 
   run_.add(*update, was_skipped);
   if (run_.takes_warning(is_seen))
     out.emplace_back(Notice{"non-finite-steps", step, {{"count", run_.non_finite_steps}}});
-  const std::int64_t limit = was_skipped && !run_.has_learned ? kLongStart : kMostLost;
-  if (run_.updates < limit) return;
-  for (Finding& each : give_up(step, run_.first, limit)) out.push_back(std::move(each));
+  if (run_.applied < kMostLost) return;
+  for (Finding& each : give_up(step, run_.first)) out.push_back(std::move(each));
 }
 
-Findings LostUpdates::give_up(std::int64_t step, std::int64_t first, std::int64_t count) {
+Findings LostUpdates::give_up(std::int64_t step, std::int64_t first) {
   if (std::exchange(is_damaged_, true)) return {};
   first_ = first;
-  return {Revoked{first + 1}, Damaged{step, {"updates-lost", step, {{"count", count}}}}};
+  return {Revoked{first + 1}, Damaged{step, {"updates-lost", step, {{"count", kMostLost}}}}};
 }
 
 void LostUpdates::after_load() {
-  run_.updates = run_.non_finite_steps = 0;
+  run_.updates = run_.applied = run_.non_finite_steps = 0;
   update_.reset();
   first_.reset();
   before_own_run_ = 0;
@@ -120,7 +122,7 @@ LostUpdates::Loss LostUpdates::merge(const ByRank<Loss>& reports) {
 }
 
 Findings LostUpdates::judge(std::int64_t step, const Loss& merged) {
-  if (merged.first) return give_up(step, *merged.first, kMostLost);
+  if (merged.first) return give_up(step, *merged.first);
   return is_damaged_ ? Findings() : Findings{Passed{step}};
 }
 

@@ -21,7 +21,8 @@ class LostUpdates {
   static constexpr const char* kName = "lost updates";
   /// A GradScaler skips fewer updates in a row: after its first success, and before it.
   static constexpr std::int64_t kLongRun = 25, kLongStart = 100;
-  /// After so many, momentum and weight decay alone have moved the model too far to call it clean.
+  /// After so many that were not skipped, momentum and weight decay alone have moved the model too
+  /// far to call it clean. A skipped update changes nothing.
   static constexpr std::int64_t kMostLost = 50;
 
   /// What the loop knows besides the reports of a step.
@@ -41,8 +42,6 @@ class LostUpdates {
   Findings after_step(const Monitor& monitor, const Step& step, const Seen& seen);
   /// Whether the last step may have had NaN, so that the program may skip its update.
   bool was_non_finite() const { return was_non_finite_; }
-  /// Lets no step after `first` be clean, until a checkpoint is loaded.
-  Findings give_up(std::int64_t step, std::int64_t first, std::int64_t count);
   /// The model may have got other values, from a checkpoint or from another rank.
   void after_load();
 
@@ -69,8 +68,9 @@ class LostUpdates {
   };
   /// The latest updates in a row that were lost.
   struct Run {
-    std::int64_t first = 0;
     std::int64_t updates = 0;
+    std::int64_t applied = 0;  ///< those that were not skipped
+    std::int64_t first = 0;    ///< the first step of those
     std::int64_t non_finite_steps = 0;
     std::int64_t long_run = kLongStart;
     bool has_learned = false;
@@ -79,6 +79,8 @@ class LostUpdates {
     bool takes_warning(bool is_seen);
   };
 
+  /// Lets no step after `first` be clean, until a checkpoint is loaded.
+  Findings give_up(std::int64_t step, std::int64_t first);
   void end_update(std::int64_t step, bool was_skipped, bool is_seen, Findings& out);
 
   std::deque<End> ends_;
@@ -90,6 +92,7 @@ class LostUpdates {
   std::optional<std::int64_t> first_;
   // That run has begun no earlier. Its length would overstate its steps if it includes replays.
   std::int64_t before_own_run_ = 0;
+  std::int64_t allowed_own_run_ = 0;  // its part in a block that allows damage
 };
 BYZCCL_JSON_FIELDS(LostUpdates::Loss, first)
 

@@ -142,17 +142,17 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check,
     const bool is_new = repair == Repair::kNew || (repair == Repair::kKnown && is_unknown);
     lasting_.insert(identity);
     const Notice notice = notice_of_difference(monitor.ranks(), step, difference, heals);
+    // Without a majority nothing proves a fault. A healthy program may let its replicas drift
+    // apart, as with stochastic rounding, or with a layer that each rank fills from its own batch.
+    bool is_ruin = kind == kTie && monitor.settings().counts_unproven_damage();
     if (is_new && kind == kRounding) {
       rounded_.insert(rank);
       found.emplace_back(notice);
     } else if (is_new) {
-      Failed failed{step, notice};
+      Failed failed{.step = step, .notice = notice, .is_proof = kind == kDamaged || is_ruin};
       if (kind == kDamaged) failed.ranks.push_back(rank);
       found.emplace_back(std::move(failed));
     }
-    // Without a majority nothing proves a fault. A healthy program may let its replicas drift
-    // apart, as with stochastic rounding, or with a layer that each rank fills from its own batch.
-    bool is_ruin = kind == kTie && monitor.settings().counts_unproven_damage();
     if (kind == kDamaged) {
       const std::int64_t since = damaged_since_[rank] =
           before.contains(rank) ? before.at(rank) : step;
@@ -169,7 +169,8 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check,
   }
   for (Finding& each : conclude_repairs(monitor, step)) found.push_back(std::move(each));
   const bool differs = !damaged_since_.empty() || is_beyond_rounding(outcome.unequal);
-  found.push_back(differs ? Finding(Failed{step}) : Finding(Passed{step}));
+  const Failed failed{.step = step, .is_proof = !damaged_since_.empty()};
+  found.push_back(differs ? Finding(failed) : Finding(Passed{step}));
   return found;
 }
 

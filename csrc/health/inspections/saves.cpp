@@ -2,18 +2,16 @@
 #include "csrc/health/inspections/saves.hpp"
 
 #include <algorithm>
-#include <cstddef>
-#include <cstdlib>
+#include <utility>
 
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
 namespace {
 
-/// Calls are frequent if more updates than this have one beyond those that have none, or if one
-/// update has more of them.
+/// So many calls after an update search the model, or just one if the update before had calls too.
 constexpr std::int64_t kMostSearchedCalls = 16;
-/// Among frequent calls, a search is followed by a pause that is so many times as long.
+/// Before any further search, there is a pause that is so many times as long as the last one.
 constexpr int kPauseOfSearch = 99;
 
 std::optional<std::int64_t> report_wrong_sum(Monitor& monitor, const Saves::Sums& sums,
@@ -32,39 +30,43 @@ std::optional<std::int64_t> report_wrong_sum(Monitor& monitor, const Saves::Sums
 
 }  // namespace
 
-bool Saves::Calls::are_frequent(std::int64_t now) {
-  if (update != now) {
-    const std::int64_t without = update ? std::abs(now - *update) - 1 : 0;
-    excess = std::clamp<std::int64_t>(excess + 1 - without, 0, 2 * kMostSearchedCalls);
-    update = now;
-    of_update = 0;
+bool Saves::is_due(const Save& save) {
+  if (update_ != save.update) {
+    free_searches_ = update_ == save.update - 1 ? 1 : kMostSearchedCalls;
+    update_ = save.update;
+    has_reported_ = false;
   }
-  return std::max(excess, ++of_update) > kMostSearchedCalls;
+  return free_searches_-- > 0 || save.is_certain || Clock::now() >= next_search_;
 }
 
 std::optional<std::int64_t> Saves::before_save(Monitor& monitor, const Save& save,
                                                const std::function<std::optional<Damage>()>& search,
                                                const std::function<Sums(bool may_wait)>& sums) {
-  const bool is_told = monitor.has_refused_save() || (monitor.has_stopped() && save.may_be_load);
-  const bool may_stop = monitor.settings().on_fault != OnFault::kWarn && !is_told;
+  const bool stops = monitor.settings().on_fault != OnFault::kWarn;
+  const bool may_stop = stops && !monitor.is_damage_allowed();
   if (may_stop) monitor.stop_if_damaged(/*is_save=*/true);
   monitor.warn_of_save();
 
-  Calls& calls = calls_.at(static_cast<std::size_t>(save.part));
+  const bool is_due = this->is_due(save);
   const Clock::time_point start = Clock::now();
-  const bool is_due = is_told || !calls.are_frequent(save.update) || start >= calls.next_search;
+  if (is_due) next_search_ = start;  // Unless this call finds nothing, the next one is due too.
   const std::optional<std::int64_t> wrong = report_wrong_sum(monitor, sums(is_due), may_stop);
-  if (!is_due || is_told) return wrong;
+  if (!is_due) return wrong;
   // Damage that is on record by now is damage that the program has accepted.
-  const bool searches = may_stop && monitor.record().damage().count(kFiniteValues) == 0;
+  const bool searches =
+      (stops || save.is_certain) && monitor.record().damage().count(kFiniteValues) == 0;
   const std::optional<Damage> damage = searches ? search() : std::nullopt;
-  const Clock::time_point end = Clock::now();
-  calls.next_search = end + kPauseOfSearch * (end - start);
-
   const Ranks& ranks = monitor.ranks();
-  if (!damage || !damage->is_ruin(ranks.speaks()) || !damage->can_last(monitor)) return wrong;
-  calls.next_search = end;  // The next step's save must not pass unsearched.
-  monitor.stop_save(damage->notice(save.step, ranks.name({ranks.own}), "save"));
+  if (damage && damage->is_ruin(ranks.speaks()) && damage->can_last(monitor)) {
+    const std::string who = ranks.name({ranks.own});
+    if (may_stop) monitor.stop_save(damage->notice(save.step, who, "refused"));
+    if (!std::exchange(has_reported_, true))
+      monitor.reporter().tell_own_damage(damage->notice(save.step, who, "saved"));
+  } else if (!wrong) {
+    const Clock::time_point end = Clock::now();
+    next_search_ = end + kPauseOfSearch * (end - start);
+  }
+  return wrong;
 }
 
 }  // namespace byzccl::health

@@ -61,11 +61,16 @@ Findings Stalls::after_step(const Monitor& monitor, const Step& step, const Loop
   return {};
 }
 
-Findings Stalls::look_now(const Monitor& monitor, std::int64_t step, const Loop& loop) {
-  const std::optional<Damage> own = grave_damage(loop);
-  if (!own) return {};
-  const auto first = first_damage(monitor, concat("skips/", step), own);
-  return first ? warn(monitor, step, first->first, first->second) : Findings();
+Findings Stalls::look_now(const Monitor& monitor, std::int64_t step, const Loop& loop,
+                          bool is_final) {
+  if (!is_final) own_ = grave_damage(loop);
+  if (!own_ && !is_final) return {};
+  const auto first = first_damage(monitor, concat("skips/", step), own_);
+  if (!first) return {};
+  const auto& [rank, damage] = *first;
+  if (!is_final) return warn(monitor, step, rank, damage);
+  const Notice notice = damage.notice(step, monitor.ranks().name({rank}));
+  return {Damaged{.step = step, .notice = notice, .source = kFiniteValues}};
 }
 
 std::string Stalls::key(const Monitor& monitor) const {

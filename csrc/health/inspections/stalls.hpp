@@ -40,8 +40,9 @@ class Stalls {
   };
 
   Findings after_step(const Monitor& monitor, const Step& step, const Loop& loop);
-  /// Only warns, because no check can follow while a GradScaler skips the updates.
-  Findings look_now(const Monitor& monitor, std::int64_t step, const Loop& loop);
+  /// No check can follow while a GradScaler skips the updates. So a first look warns and posts what
+  /// it finds, and in the final one all ranks take that as damage.
+  Findings look_now(const Monitor& monitor, std::int64_t step, const Loop& loop, bool is_final);
   /// Call it when the monitor resumes.
   void resume() { *this = {}; }
 

@@ -65,9 +65,8 @@ class RunFolder {
     model.save(archive);
     optimizer.save(archive);
     replica.save(archive);
-    const std::string file = path_ / ("step-" + std::to_string(replica.steps()) + ".pt");
-    archive.save_to(file + ".new");
-    std::filesystem::rename(file + ".new", file);  // A crash leaves no partial checkpoint.
+    const auto path = path_ / ("step-" + std::to_string(replica.steps()) + ".pt");
+    replica.save_checkpoint(path, [&](const auto& file) { archive.save_to(file.string()); });
     for (const auto& old : byzccl::deletable_checkpoints(path_, log(), "step-*.pt", /*keep=*/2))
       std::filesystem::remove(old);
   }

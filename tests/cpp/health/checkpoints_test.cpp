@@ -12,6 +12,7 @@
 #include <string>
 #include <vector>
 
+#include "csrc/health/history/identity.hpp"
 #include "csrc/health/json.hpp"
 #include "health/support.hpp"
 #include "support/catch.hpp"
@@ -42,9 +43,24 @@ struct Job {
   }
   void save(const std::string& name, int time) const {
     std::filesystem::create_directories((folder / name).parent_path());
-    write("", name);
+    write(concat(name, time), name);
     const std::array<timespec, 2> times = {{{time, 0}, {time, 0}}};
     REQUIRE(::utimensat(AT_FDCWD, (folder / name).c_str(), times.data(), 0) == 0);
+  }
+  /// Like a safe save, after which a copy has given its file the time `copied`.
+  void save_and_record(const std::string& name, const std::string& file, int time,
+                       int copied) const {
+    const std::string whole = file.empty() ? name : name + "/" + file;
+    std::filesystem::remove(folder / whole);
+    save(whole, copied);
+    record(name, whole, time);
+  }
+  void record(const std::string& name, const std::string& whole, int time) const {
+    add({{"event", "saved"},
+         {"path", (folder / name).string()},
+         {"began", time},
+         {"time", time},
+         {"contents", health::main_contents(folder / name, {folder / whole})}});
   }
   /// A run from step 0 to 14 that passes its check in step 10.
   void first_run() const {
@@ -61,6 +77,13 @@ struct Job {
     options.warn = [this](const Warning& warning) { warnings.push_back(warning); };
     const auto chosen = newest_clean_checkpoint(folder, folder / "run.jsonl", options);
     return chosen ? chosen->lexically_relative(folder).string() : "";
+  }
+
+  std::vector<std::string> deletable(int keep) const {
+    std::vector<std::string> names;
+    for (const auto& each : deletable_checkpoints(folder, folder / "run.jsonl", "step_*", keep))
+      names.push_back(each.filename());
+    return names;
   }
 
   health::testing::Folder temporary;
@@ -130,17 +153,133 @@ TEST_CASE("A failed check counts in a rotated part, and after a line that was cu
   CHECK(job.choice({.allow_unchecked = true}) == "5.pt");
 }
 
-TEST_CASE("Only whole checkpoints are chosen, and a folder is as new as its last file") {
+TEST_CASE("Only whole checkpoints are chosen, and a folder is no cleaner than its last file") {
   Job job;
   job.first_run();
   job.save("step-6/model", 1060);
   job.save("step-7/model", 1070);
   job.save("step-7/more/optimizer", 1120);
   job.save("step-8.pt.new", 1080);
+  job.save(".step-9.partial/step-9/model", 1085);
   job.save("logs/text", 1090);
   CHECK(job.choice() == "step-6");
   CHECK(job.choice({.pattern = "step-*"}) == "step-6");
   CHECK(job.choice({.pattern = "**/model"}) == "step-7/model");
+}
+
+TEST_CASE("A later file makes a checkpoint neither newer nor cleaner") {
+  Job job;
+  job.start(1000, "a");
+  job.save("step_5/model", 1050);
+  job.save("step_8/model", 1080);
+  job.check(10, 10, 1100);
+  job.save("step_15/model", 1150);
+  job.save("step_5/scores", 1160);
+  CHECK(job.choice({.allow_unchecked = true}) == "step_15");
+  CHECK(job.deletable(1) == std::vector<std::string>{});
+  job.save("step_18/model", 1180);
+  CHECK(job.deletable(1) == std::vector<std::string>{"step_15", "step_5"});
+  job.check(20, 10, 1100);
+  job.start(2000, "a");
+  job.save("step_18/scores", 2050);
+  job.check(10, 10, 2100);
+  CHECK(job.choice({.allow_unchecked = true}) == "step_8");
+}
+
+TEST_CASE("Times that contradict the names allow no choice, unless a restart explains them") {
+  Job job;
+  job.start(1000, "a");
+  job.save("step_150/model", 1100);
+  SECTION("a copy") {
+    job.save("step_50/model", 1101);
+    job.save("step_100/model", 1102);
+    const std::string message = test::message_of<InvalidArgument>([&] { job.choice(); });
+    CHECK(message.contains("step_100 and " + (job.folder / "step_150").string() + " contradict"));
+    CHECK(job.deletable(0).empty());
+  }
+  SECTION("equal times") {
+    job.save("step_50/model", 1100);
+    CHECK(job.choice({.allow_unchecked = true}) == "step_150");
+  }
+  SECTION("a restart") {
+    job.start(2000, "a");
+    job.save("step_100/model", 2100);
+    CHECK(job.choice({.allow_unchecked = true}) == "step_100");
+  }
+  SECTION("two names in turn") {
+    job.save("ckpt_1.pt", 1200);
+    job.save("ckpt_0.pt", 1300);
+    CHECK(job.choice({.allow_unchecked = true}) == "ckpt_0.pt");
+  }
+}
+
+TEST_CASE("A recorded checkpoint is known by its content, whatever the times of its files") {
+  Job job;
+  job.start(1000, "a");
+  job.save_and_record("step_5", "model", 1050, 9003);
+  job.save_and_record("step_8", "model", 1080, 9002);
+  job.check(10, 10, 1100);
+  job.save_and_record("step_15", "model", 1150, 9001);
+  job.save("step_5/scores", 9004);
+  job.save("step_2/model", 9005);
+  CHECK(job.choice() == "step_8");
+  CHECK(job.choice({.pattern = "*/model", .allow_unchecked = true}) == "step_15/model");
+  CHECK(job.deletable(1) == std::vector<std::string>{"step_5"});
+
+  SECTION("its download is cut off") {
+    std::filesystem::resize_file(job.folder / "step_15/model", 3);
+    CHECK(job.choice({.allow_unchecked = true}) == "step_8");
+    CHECK(job.warnings.at(0).seen.ends_with("has changed since it was saved"));
+  }
+  SECTION("a later one has the same main file") {
+    job.save_and_record("ckpt.900", "backbone", 1090, 9006);
+    std::filesystem::copy(job.folder / "ckpt.900", job.folder / "ckpt.1000");
+    job.record("ckpt.1000", "ckpt.1000/backbone", 1190);
+    CHECK(job.choice({.pattern = "ckpt.*"}) == "ckpt.900");
+  }
+  SECTION("a crash keeps a recorded save from replacing it") {
+    job.save_and_record("last.pt", "", 1090, 9006);
+    std::filesystem::rename(job.folder / "last.pt", job.folder / "last.kept.pt");
+    job.save_and_record("last.pt", "", 1190, 9007);
+    std::filesystem::remove(job.folder / "last.pt");
+    CHECK(job.choice() == "last.kept.pt");
+    std::filesystem::rename(job.folder / "last.kept.pt", job.folder / "last.pt");
+    CHECK(job.choice() == "last.pt");
+  }
+}
+
+TEST_CASE("A finding that proves no fault leaves the checkpoints around it unchecked") {
+  Job job;
+  job.first_run();
+  job.add({{"event", "tie"}, {"time", 1160}, {"step", 15}, {"failed", false}, {"unproven", true}});
+  job.save("25.pt", 1250);
+  CHECK(job.choice({.allow_unchecked = true}) == "25.pt");
+  job.check(30, 30, 1300);
+  CHECK(job.choice() == "5.pt");
+  job.save("35.pt", 1350);
+  job.check(40, 40, 1400);
+  CHECK(job.choice() == "35.pt");
+}
+
+TEST_CASE("A long log is read from its summary on, unless it has changed before that") {
+  Job job;
+  job.first_run();
+  job.save_and_record("20.pt", "", 1200, 1000);
+  const auto log = job.folder / "run.jsonl";
+  const auto summary = job.folder / ".run.jsonl.summary";
+  const auto start_of_text = static_cast<std::streamoff>(std::filesystem::file_size(log));
+  job.write(std::string(5 << 20, '\n'));
+  job.write(R"({"event":"check","step":30,"passed":true,)");
+  CHECK(job.choice() == "5.pt");
+  REQUIRE(std::filesystem::exists(summary));
+  job.write("\"last_clean_step\":30,\"last_clean_time\":1300}\n");
+  // No sample of the log has this place, so only a whole reading sees the entry.
+  std::fstream(log).seekp(start_of_text + 50'000) << R"({"event":"check","step":1})";
+  CHECK(job.choice() == "20.pt");
+
+  SECTION("the summary is damaged") { std::fstream(summary).seekp(100) << "????"; }
+  SECTION("the log has another start") { std::fstream(log).seekp(0) << R"({"event":"Start")"; }
+  CHECK_THROWS_AS(job.choice(), InvalidArgument);
 }
 
 TEST_CASE("Another file than a run log, and a pattern that is not relative, are refused") {

@@ -94,7 +94,8 @@ def test_all_ranks_stop_before_the_same_step_under_fsdp(check):
         train(net, 6)
     with torch.no_grad():
         net(batch(0))
-    return robust.state_dict()["passes"]
+    with robust.allow_damage():
+        return robust.state_dict()["passes"]
 
 
 @each_check

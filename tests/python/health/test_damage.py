@@ -170,7 +170,7 @@ def test_an_observer_stops_a_job_whose_scaler_skips_every_update(caplog):
             if step == 2:
                 damage(net.weight, is_nan=True)
 
-    with byzccl.verify(**POLICY), pytest.raises(DamagedModelError, match="updates-lost"):
+    with byzccl.verify(**POLICY), pytest.raises(DamagedModelError, match="non-finite-model"):
         train()
     assert found.index(True) == 10
 

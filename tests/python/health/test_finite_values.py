@@ -89,7 +89,8 @@ def test_a_jump_is_damage_unless_the_program_may_have_made_it(
     assert [each.code for each in caplog.records] == ["parameter-jumped"] * is_damage
     assert all("rank 0" in text and "extra" in text for text in caplog.messages)
     assert verifier.state_dict()["last_clean_step"] == (2 if is_damage else 4)
-    assert [each.code for each in caplog.records[1:]] == ["saving-after-fault"] * is_damage
+    is_proven = is_damage and kind != "frozen"
+    assert [each.code for each in caplog.records[1:]] == ["saving-after-fault"] * is_proven
 
 
 def test_a_flipped_bit_from_a_checkpoint_is_no_mask(caplog):
@@ -172,7 +173,7 @@ def test_a_job_that_has_stopped_learning_is_told_without_a_check(rank, has_scale
     assert codes_after(([inf] * 32 + [1] * 64 + [inf] * 5) * has_scaler + [1]) == []
     guarded = ["[non-finite-update]"] * (not has_scaler)
     assert codes_after([nan] * 3) == guarded * (rank == 0)
-    expected = [*guarded, *guarded, "[non-finite-steps]", "[updates-lost]"]
+    expected = [*guarded, *guarded, "[non-finite-steps]"] + ["[updates-lost]"] * (not has_scaler)
     assert codes_after([nan] * 50) == expected * (rank == 0)
 
 

@@ -164,7 +164,9 @@ def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):
             == byzccl.FaultyDeviceError.exit_code
         )
         assert newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-10.pt"
-    (run / "checkpoint-10.pt").touch()  # The checks say nothing about a newer file.
+    (run / "checkpoint-10.pt").touch()
+    assert newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-10.pt"
+    (run / "checkpoint-10.pt").write_text("The checks say nothing about another file.")
     assert newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-5.pt"
 
 

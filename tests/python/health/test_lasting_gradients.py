@@ -6,17 +6,20 @@ from unittest.mock import patch
 
 import pytest
 import torch
+import torch.distributed as dist
 from lasting_nan import Gated, Job, check_isolation, naming
-from torch import inf, nan
+from torch import inf, nan, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._base.arguments import to_local
 from ranks import listen, on_ranks
 
+N = 4
 STOPS = {"against": "faults", "on_fault": "raise_if_damaged"}
 
 
@@ -157,10 +160,13 @@ def test_updates_that_the_loop_skips_are_lost_but_its_passes_are_not(kind, clear
         if nan not in scales:
             job.optimizer.step()
 
-    for scales in [1], [1], [nan] * 64, [1], [1], *[[nan]] * 45:
+    said = listen()
+    for scales in [1], [1], [nan] * 64, [1], [1], *[[nan]] * 20:
         update(scales)
-    with pytest.raises(byzccl.DamagedModelError, match="updates-lost"):
-        list(map(update, [[nan]] * 10))
+    assert "[non-finite-steps]" not in str(said)
+    for scales in *[[nan]] * 40, [1], [1]:  # The model is intact, so the job goes on.
+        update(scales)
+    assert ("[non-finite-steps]" in str(said)) == (dist.get_rank() == 0)
 
 
 @on_ranks(3, limit=120)
@@ -309,3 +315,19 @@ def test_a_sharded_job_counts_lost_updates_after_an_optimizer_without_gradients(
     with pytest.raises(byzccl.DamagedModelError, match="updates-lost"):
         train(80, factor=nan)
     assert job.robust.metrics()["byzccl/last_clean_step"] == 10
+
+
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+@on_ranks(N)
+def test_finite_gradients_whose_distances_overflow_are_cleared_only_once(rank, kind):
+    torch.manual_seed(0)
+    net = nn.Linear(4, N, bias=False)
+    mesh = init_device_mesh("cpu", (N,))
+    model = DistributedDataParallel(net) if kind == "DDP" else fully_shard(net, mesh=mesh)
+    byzccl.robustify(model)
+    are_means = []
+    for scale in 1, *[2.0**80] * 6, 1:
+        net.zero_grad()
+        model(torch.ones(4) * (N + rank) * scale).sum().backward()
+        are_means.append(to_local(net.weight.grad).eq((N + (N - 1) / 2) * scale).all().item())
+    assert are_means == [True, False, *[True] * 6]

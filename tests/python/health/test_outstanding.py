@@ -131,7 +131,8 @@ def test_a_rank_that_saves_alone_sees_the_last_wrong_sum(rank, saved, tmp_path):
             with pytest.raises(byzccl.CollectiveError):
                 getattr(job, saved, robust).state_dict()
             assert '"failed":true' in log.read_text()
-            assert robust.state_dict()["wrong_collective_step"] == 3
+            with robust.allow_damage():
+                assert robust.state_dict()["wrong_collective_step"] == 3
         with pytest.raises(byzccl.CollectiveError):
             job.train()
         close()

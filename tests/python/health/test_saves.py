@@ -3,9 +3,8 @@
 
 import copy
 import io
-import sys
+import shutil
 import time
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -87,18 +86,20 @@ SAVES = {
 @pytest.mark.quick("module")
 @pytest.mark.parametrize("save", SAVES)
 @on_ranks(N)
-def test_a_save_on_rank_0_alone_raises_once_and_waits_for_nobody(rank, save, log):
+def test_a_save_on_rank_0_alone_always_raises_and_waits_for_nobody(rank, save, log):
     job = Job(log=log).train(4)
     if rank == 0:
         SAVES[save](job)
         job.ruin()
-        with pytest.raises(byzccl.DamagedModelError, match=r"2\.weight(.|\n)*save was refused"):
-            SAVES[save](job)
-        SAVES[save](job)
-        assert job.net.state_dict()["2.weight"].isnan().any()
+        for _ in range(20):
+            with pytest.raises(byzccl.DamagedModelError, match=r"(?s)2\.weight.*allow_damage"):
+                SAVES[save](job)
         entries = entries_of(log)
         found = [(x["step"], x["failed"]) for x in entries if x.get("code") == "non-finite-model"]
         assert found == [(4, True)]
+        with job.robust.allow_damage():
+            SAVES[save](job)
+            assert job.net.state_dict()["2.weight"].isnan().any()
         mark("saved")
     await_events("saved")
     assert job.robust.check_model() and job.is_finite()  # The majority has repaired rank 0.
@@ -113,22 +114,18 @@ def test_a_save_refuses_a_weight_that_has_jumped(wrapper, dtype):
     job.ruin(1.37e35 + 1e34 * dist.get_rank())
     with pytest.raises(byzccl.DamagedModelError, match="parameter-jumped"):
         job.state_dict()
-    job.state_dict()
-    with pytest.raises(byzccl.DamagedModelError):  # A loop that retries its save must not succeed.
+    with pytest.raises(byzccl.DamagedModelError):  # A loop that catches that must not succeed.
         job.robust.watch.close()
 
 
 @on_ranks(N)
-def test_a_save_after_the_stop_raises_too_if_it_cannot_be_part_of_a_rollback():
+def test_a_save_after_the_stop_raises_too():
     job = Job().train(2)
     job.ruin()
     with pytest.raises(byzccl.DamagedModelError):
         job.train(12)
-    with patch.dict(sys.modules):
-        del sys.modules["torch.distributed.checkpoint.state_dict_loader"]
-        with pytest.raises(byzccl.DamagedModelError):
-            job.net.state_dict()
-    assert job.net.state_dict()["2.weight"].isnan().any()
+    with pytest.raises(byzccl.DamagedModelError):
+        job.net.state_dict()
     job.robust.watch.close()
 
 
@@ -142,10 +139,7 @@ def test_a_rollback_may_read_the_damaged_state_into_which_it_loads(wrapper, noti
     if noticed_by == "byzccl":
         with pytest.raises(byzccl.DamagedModelError):
             job.train(10)
-        state = job.state_dict()
-        dcp.load({"job": state}, checkpoint_id=tmp_path)
-        job.load_state_dict(state)
-    else:
+    with job.robust.allow_damage():
         dcp.load({"job": job}, checkpoint_id=tmp_path)
     assert job.train(8).is_finite()
     job.state_dict()
@@ -199,12 +193,12 @@ def test_nan_in_a_buffer_of_metrics_stops_nothing_and_hides_no_damage(rank):
 
 
 @on_ranks(N, fresh=True)
-def test_every_save_is_searched_unless_most_steps_have_one():
+def test_a_loop_that_reads_its_state_in_each_step_is_searched_once_for_each_update():
     searches, search = [], FiniteValues.search
 
-    def slow_search(values, monitor):
+    def slow_search(values, monitor, **options):
         searches.append(time.sleep(0.01))
-        return search(values, monitor)
+        return search(values, monitor, **options)
 
     FiniteValues.search = slow_search
     job = Job()
@@ -213,10 +207,72 @@ def test_every_save_is_searched_unless_most_steps_have_one():
     assert len(searches) == 40
     searches.clear()
     start = time.monotonic()
-    job.train(100, after_each=job.net.state_dict)
-    assert len(searches) <= 17 + (time.monotonic() - start)  # Each is followed by a second.
+    job.train(100, after_each=lambda: [job.net.state_dict() for _ in range(3)])
+    assert 100 <= len(searches) <= 100 + (time.monotonic() - start)  # A second precedes any more.
+    job.train(1)
     job.ruin()
     with pytest.raises(byzccl.DamagedModelError):
         job.optimizer.state_dict()
     with pytest.raises(byzccl.DamagedModelError):
         job.robust.watch.close()
+
+
+@on_ranks(N)
+def test_a_safe_save_keeps_the_checkpoint_after_damage_and_errors(rank, tmp_path):
+    folder = tmp_path / f"rank{rank}"
+    job, path = Job(log=folder / "run.jsonl").train(3), folder / "last.pt"
+
+    def save(write):
+        with job.robust.saving(path) as new:
+            write(new)
+
+    def fail(new):
+        new.write_text("half")
+        raise OSError("the disk is full")
+
+    save(lambda new: torch.save(job.net, new))
+    good = path.read_bytes()
+    with pytest.raises(OSError, match="full"):
+        save(fail)
+    with pytest.raises(byzccl.InvalidArgument, match="nothing was written"):
+        save(print)
+    with pytest.raises(byzccl.InvalidArgument, match="another process is saving"):
+        save(lambda new: save(print))
+    with (
+        pytest.raises(byzccl.InvalidArgument, match="holds the run log"),
+        job.robust.saving(folder),
+    ):
+        pass
+    job.train(1).ruin()
+    with pytest.raises(byzccl.DamagedModelError):
+        save(lambda new: torch.save(dict(job.net.named_parameters()), new))
+    assert path.read_bytes() == good
+    assert {each.name for each in folder.iterdir()} <= {"last.pt", "run.jsonl"}
+    with pytest.raises(byzccl.DamagedModelError):
+        job.robust.watch.close()
+
+
+@pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
+@on_ranks(N)
+def test_folders_that_all_ranks_save_keep_their_order_in_a_copy(rank, wrapper, tmp_path):
+    run, copied = tmp_path / "run", tmp_path / "copy"
+    job = Job(wrapper, log=run / "run.jsonl", verify_every=4)
+    for name in "step_3", "last", "step_9", "last":
+        with job.train(3).robust.saving(run / name, all_ranks=True) as new:
+            dcp.save({"job": job}, checkpoint_id=new)
+        assert len(list((run / name).glob("*.distcp"))) == N
+    with pytest.raises(byzccl.Error, match="holds the run log"):
+        job.robust.saving(run, all_ranks=True).__enter__()
+    with (
+        pytest.raises(byzccl.Error if rank else OSError, match="No such file"),
+        job.robust.saving(run / "last", all_ranks=True) as new,
+    ):
+        (new / "missing" / "file" if rank == 0 else new.parent / str(rank)).touch()
+    job.robust.watch.close()
+    if rank == 0:
+        (run / "step_3" / "__0_0.distcp").unlink()
+        (run / "step_3" / "scores.json").write_text("0.8")
+        shutil.copytree(run, copied, copy_function=shutil.copy)
+        found = byzccl.list_checkpoints(copied, copied / "run.jsonl", pattern="[ls]*")
+        statuses = [(each.path.name, each.status) for each in found]
+        assert statuses == [("last", "unchecked"), ("step_9", "unchecked"), ("step_3", "clean")]

@@ -8,6 +8,7 @@ from scenario import RANKS, Event, Program
 from scenario_results import LIMIT, NEEDS_CPP_PLAYER, check_outcomes, play_in_cpp, runs_of
 from scenario_table import CHECKS, HEALTHY, TABLE, row, run
 
+import byzccl
 import ranks
 
 pytestmark = pytest.mark.slow
@@ -45,6 +46,11 @@ def folder(request):
 @pytest.mark.parametrize("name", TABLE)
 def test_a_scenario_has_its_outcome(folder, name):
     check_outcomes(TABLE[name], folder)
+    if status := TABLE[name].saved:
+        [saved] = byzccl.list_checkpoints(
+            folder / name, folder / name / "run.jsonl", pattern="rank0.pt"
+        )
+        assert saved.status == status
 
 
 @NEEDS_CPP_PLAYER

@@ -27,6 +27,8 @@ class Event:
     | bad_link | flips the top exponent bit of one element in each message of the reduction |
     | freeze, unfreeze | changes whether the first layer is trained |
     | save, load | writes or reads a checkpoint of the model, its optimizers and byzccl |
+    | restore | reads only the model from that checkpoint |
+    | allow_damage | runs the step, with its other events, in such a block |
     | check_model, release | calls that method; the latter with `value` as the rank |
     """
 
@@ -93,6 +95,8 @@ class Program:
     has_batch_norm: bool = False
     has_mask: bool = False
     """Whether a buffer adds -inf to the logit of a class that never occurs."""
+    has_average: bool = False
+    """Whether a copy of the model follows it as a moving average."""
     finds_unused: bool = False
     wraps_only_head: bool = False
     steps_directly: bool = False
@@ -110,3 +114,5 @@ class Scenario:
     program: Program = field(default_factory=Program)
     environment: dict[str, str] = field(default_factory=dict)
     """Its paths, like those in `options`, are relative to the scenario's folder."""
+    saved: str | None = None
+    """The status that rank 0's checkpoint must have in the end."""

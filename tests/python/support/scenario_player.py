@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Plays scenarios with DDP and robustify, as tests/libtorch/scenario_player.cpp does in C++."""
 
+import copy
 import gc
 import json
 import os
@@ -72,6 +73,7 @@ class Job:
         self.skipped = []
         is_plain, options = options is None, options or {}
         self.net = net = Net(program).to(device, self.dtype)
+        self.average = copy.deepcopy(net) if program.has_average else None
         parts = [net] if len(program.optimizers) == 1 else [net.body, net.head]
         self.optimizers = [
             optimizer_of(kind, part.parameters())
@@ -99,6 +101,8 @@ class Job:
         if "load" in events:
             for owner, state in zip(self.saved(), torch.load(checkpoint), strict=True):
                 owner.load_state_dict(state)
+        if "restore" in events:
+            self.net.load_state_dict(torch.load(checkpoint)[0])
         if "flip_weight" in events:
             flip(weight)
         if "flip_state" in events:
@@ -114,7 +118,8 @@ class Job:
         if "check_model" in events and self.robust:
             self.robust.check_model()
         if "save" in events:
-            torch.save([each.state_dict() for each in self.saved()], checkpoint)
+            with self.robust.saving(checkpoint) if self.robust else nullcontext(checkpoint) as new:
+                torch.save([each.state_dict() for each in self.saved()], new)
 
     def loss(self, seed, events):
         x = noise((BATCH, WIDTH), seed)
@@ -152,12 +157,16 @@ class Job:
         self.scaler.update()
         if self.scaler.get_scale() < scale:
             self.skipped.append(step)
+        if self.average:
+            self.average.head.weight.data.lerp_(self.net.head.weight.data, 0.01)
 
     def play(self, run):
         error, step = "", run.first
         try:
             while step < run.end:
-                self.step(step, {x.kind: x.value for x in run.events if x.happens(self.rank, step)})
+                events = {x.kind: x.value for x in run.events if x.happens(self.rank, step)}
+                with self.robust.allow_damage() if "allow_damage" in events else nullcontext():
+                    self.step(step, events)
                 step += 1
             if self.robust:
                 self.robust.watch.close()

@@ -49,6 +49,7 @@ HEALTHY = [
     healthy("loss-scale-against-attackers", OVERFLOW, options=ATTACKERS | RAISE, program=FLOAT16),
     healthy("batch-norm", program=BATCH_NORM),
     healthy("batch-norm-against-attackers", options=ATTACKERS | RAISE, program=BATCH_NORM),
+    healthy("moving-average", program=Program(has_average=True)),
     healthy("two-optimizers", program=Program(optimizers=("sgd", "adam"))),
     healthy("checked-save", Event("check_model", 7), Event("save", 7), program=ADAM),
     healthy("load-in-mid-run", Event("save", 3), Event("load", 7), program=ADAM, clean=5),
@@ -58,6 +59,7 @@ HEALTHY = [
         run(13, Event("save", 12), clean=10),
         run(18, Event("load", 12), first=12, clean=15),
         program=ADAM,
+        saved="unchecked",
     ),
 ]
 
@@ -69,6 +71,7 @@ ODD_BATCH_AND_FAULT = (
 )
 NAN_SAMPLE = Event("nan_sample", 7, (0,))
 NO_UPDATE = {"non-finite-update": ()}
+RESTORED = {"statistics-restored": ()}
 OUTLIER = {"outlier-gradient": ()}
 
 
@@ -99,25 +102,25 @@ BAD_GRADIENTS = [
     row(
         "oversized-batch-in-batch-norm",
         ATTACKERS,
-        run(13, Event("scale_batch", 7, (0,), value=1e4), clean=10),
+        run(13, Event("scale_batch", 7, (0,), value=1e4), warnings=RESTORED, clean=10),
         program=BATCH_NORM,
     ),
     row(
         "nan-sample-in-batch-norm",
         ATTACKERS,
-        run(18, NAN_SAMPLE, **suspect(0), excluded={0: 1}, clean=15),
+        run(18, NAN_SAMPLE, **suspect(0, RESTORED), excluded={0: 1}, clean=15),
         program=BATCH_NORM,
     ),
     row(
         "nan-sample-with-robust-buffers",
         CHECKS | {"robust_buffers": True},
-        run(18, NAN_SAMPLE, **suspect(0), excluded={0: 1}, clean=15),
+        run(18, NAN_SAMPLE, **suspect(0, RESTORED), excluded={0: 1}, clean=15),
         program=BATCH_NORM,
     ),
     row(
         "nan-sample-with-own-buffers",
         CHECKS,
-        run(18, NAN_SAMPLE, **suspect(0), excluded={0: 1}, clean=15),
+        run(18, NAN_SAMPLE, **suspect(0, RESTORED), excluded={0: 1}, clean=15),
         program=BATCH_NORM,
     ),
     row(
@@ -168,6 +171,12 @@ BAD_GRADIENTS = [
         ),
     ),
     row(
+        "skipped-updates",
+        CHECKS,
+        run(73, Event("nan_batch", 12, until=68), warnings={"non-finite-steps": ()}, clean=70),
+        program=Program(autocast="float16"),
+    ),
+    row(
         "lost-updates-after-an-optimizer-without-gradients",
         CHECKS,
         run(
@@ -183,15 +192,22 @@ BAD_GRADIENTS = [
 ]
 
 
+def repair_of(rank):
+    return {"parameter-jumped": (), "replica-mismatch": (rank,), "repair-held": (rank,)}
+
+
 def repaired(kind, rank):
-    warnings = {"parameter-jumped": (), "replica-mismatch": (rank,), "repair-held": (rank,)}
-    return run(24, Event(kind, 7, (rank,)), **suspect(rank, warnings), excluded={rank: 3}, clean=20)
+    return run(
+        24, Event(kind, 7, (rank,)), **suspect(rank, repair_of(rank)), excluded={rank: 3}, clean=20
+    )
 
 
 def ruined(kind, *events, at=7, end=18, warnings=None, **outcome):
     """All ranks get the same damage, so no replica can repair it."""
     code = "parameter-jumped" if kind == "flip_weight" else "non-finite-model"
     warnings = NO_UPDATE | {code: ()} | (warnings or {})
+    if kind == "flip_weight" and end > at + 1:  # The next huge gradients are scaled and reduced.
+        warnings["too-many-above-ceiling"] = ()
     return run(end, Event(kind, at), *events, warnings=warnings, learns=False, **outcome)
 
 
@@ -219,7 +235,7 @@ DAMAGED_MODELS = [
             13,
             Event("flip_weight", 7, (0,)),
             Event("check_model", 7),
-            warnings={"parameter-jumped": (), "replica-mismatch": (0,), "repair-held": (0,)},
+            warnings=repair_of(0),
         ),
     ),
     row("repair-under-a-named-rule", CHECKS | {"rule": "guarded_mean(f=1)"}, SHIFTED_REPLICA),
@@ -230,10 +246,12 @@ DAMAGED_MODELS = [
         run(
             23,
             Event("shift_weight", 7, value=0.01),
+            Event("save", 17),
             warnings={"replicas-split": ()},
             clean=5,
             are_equal=False,
         ),
+        saved="unchecked",
     ),
     row(
         "split-replicas",
@@ -254,6 +272,35 @@ DAMAGED_MODELS = [
         run(
             13, Event("nan_metric", 3), Event("save", 7), warnings={"non-finite-model": ()}, clean=0
         ),
+        saved="unchecked",
+    ),
+    row(
+        "ruined-on-purpose",
+        CHECKS,
+        run(
+            83,
+            Event("save", 6),
+            Event("nan_weight", 7),
+            Event("allow_damage", 7, until=71),
+            Event("restore", 71),
+            warnings=NO_UPDATE | {"non-finite-model": (), "non-finite-steps": ()},
+            clean=80,
+        ),
+    ),
+    row(
+        "flipped-weight-in-a-moving-average",
+        CHECKS,
+        run(
+            33,
+            Event("flip_weight", 7, (0,)),
+            Event("save", 3),
+            **suspect(0, repair_of(0)),
+            excluded={0: 3},
+            clean=5,
+            stop=damaged(12),
+        ),
+        program=Program(has_average=True),
+        saved="clean",
     ),
     row("huge-weight", CHECKS | WARN, ruined("flip_weight", clean=5)),
     row("nan-weight", CHECKS | RAISE, ruined("nan_weight", clean=5, stop=damaged(12))),

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Chooses the checkpoint from which a job should resume, by its files' times and the run log."""
+"""Chooses the checkpoint from which a job should resume, by the run log."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Checkpoint(NamedTuple):
 
     path: Path
     time: float
-    """The Unix time at which its last file was written."""
+    """The Unix time of its save, as the log has recorded it, or else that of its first file."""
     status: str
     """It is "clean", "unchecked" or "may be damaged"."""
 
@@ -32,13 +32,14 @@ def _glob(pattern: str | None) -> bytes | None:
     return None if pattern is None else os.fsencode(text_of(pattern, "pattern"))
 
 
-def _paths(folder: object, log: object) -> tuple[Path, Path]:
-    def path(name: str, value: object) -> Path:
-        if not isinstance(value, (str, os.PathLike)):
-            raise InvalidArgument(f"{name} must be a path, got {type_name(value)}")
-        return user_path(value)
+def path_argument(name: str, value: object) -> Path:
+    if not isinstance(value, (str, os.PathLike)):
+        raise InvalidArgument(f"{name} must be a path, got {type_name(value)}")
+    return user_path(value)
 
-    return path("folder", folder), path("log", log)
+
+def _paths(folder: object, log: object) -> tuple[Path, Path]:
+    return path_argument("folder", folder), path_argument("log", log)
 
 
 def newest_clean_checkpoint(
@@ -51,13 +52,15 @@ def newest_clean_checkpoint(
     """Returns the newest checkpoint in `folder` that the run log shows to be clean, or None.
 
     A checkpoint is clean if it was saved before a check that all ranks passed, by a run that did
-    not resume from a damaged one. Only the times of the files are read, so a copy must keep them.
-    The call changes no file and does not communicate. It logs a warning if it passes over newer
-    checkpoints. Before a job's first run, the folder and the log need not exist. If it returns None
-    although list_checkpoints() finds some, a job should stop instead of starting from scratch.
+    not resume from a damaged one. One from Robust.saving() or an adapter is known by its content,
+    and any other by the times of its files. The call changes no checkpoint and does not
+    communicate. It logs a warning if it passes over newer checkpoints. Before a job's first run,
+    the folder and the log need not exist. If it returns None although list_checkpoints() finds
+    some, a job should stop instead of starting from scratch.
 
-    Raises InvalidArgument for invalid types and values, and if `log` is no run log. Raises OSError
-    if a file cannot be read.
+    Raises InvalidArgument for invalid types and values, if `log` is no run log, and if the choice
+    would rest on times that contradict the steps in the names. Raises OSError if a file cannot be
+    read.
 
     Args:
         log: the file that all runs of the job were given as `log`. Its rotated parts and the logs
@@ -77,7 +80,8 @@ def list_checkpoints(
 ) -> list[Checkpoint]:
     """Returns the checkpoints in `folder`, the newest first. There are none before the first run.
 
-    It takes the arguments of newest_clean_checkpoint(), and raises the same errors.
+    It takes the arguments of newest_clean_checkpoint(), and raises the same errors, except for
+    times that contradict the names.
     """
     return [Checkpoint(*each) for each in _C.list_checkpoints(*_paths(folder, log), _glob(pattern))]
 
@@ -89,8 +93,7 @@ def deletable_checkpoints(
 
     It leaves out the newest `keep`, the newest clean one, and the one that a restart would take if
     a fault were found now. Call it on one rank, after a save. `pattern` has no default, which would
-    also match other files. The arguments and errors are otherwise those of
-    newest_clean_checkpoint().
+    also match other files. The arguments and errors are otherwise those of list_checkpoints().
     """
     glob = os.fsencode(text_of(pattern, "pattern"))
     return _C.deletable_checkpoints(

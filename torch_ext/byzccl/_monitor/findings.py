@@ -60,6 +60,8 @@ class Failed:
     notice: Notice | None = None
     ranks: Sequence[int] = ()
     """If one of these is confirmed as faulty later, its errors began here at the latest."""
+    is_proof: bool = True
+    """If False, a healthy program may have caused it, so the checkpoints are only unchecked."""
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
@@ -20,7 +20,9 @@ from byzccl._collectives.communicator import Communicator
 from byzccl._collectives.voters import Voters
 from byzccl._messages import say
 from byzccl._monitor.job import Job, Reductions
+from byzccl._monitor.monitor import Monitor
 from byzccl._monitor.saved import Saved, optional_count
+from byzccl._monitor.saving import Saving
 from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.lasting_gradients import LastingGradients
@@ -67,7 +69,7 @@ def _map_lists(
     return _C.StepCounts(counts.steps, excluded, broken, altered, counts.unguarded, counts.passes)
 
 
-class Robust(ABC):
+class Robust(Saving):
     """The settings, reports and counts of a model's reductions.
 
     They refer to voters. A voter is a rank, unless several ranks share a vote, as those of a
@@ -347,6 +349,10 @@ class Robust(ABC):
         if state["wrong_collective_step"] is None:
             state["wrong_collective_step"] = self._saves.wrong_step
         return state | {"optimizer_steps": self._job.optimizers.count()}
+
+    def _position(self) -> tuple[Monitor, int]:
+        _ = self.watch  # It raises in a job without a monitor.
+        return self._job.monitor, self._job.next_step()
 
     @outside_compiler
     def check_model(self, timeout: Timeout = TIMEOUT) -> bool:

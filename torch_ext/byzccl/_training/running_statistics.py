@@ -15,9 +15,10 @@ from functools import partial
 import torch
 
 from byzccl import _C
+from byzccl._messages import say
 from byzccl._monitor.optimizers import Listener, listen, parameters_of
 from byzccl._torch.autograd import is_in_backward
-from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.compiler import may_break_graph, outside_compiler
 from byzccl._torch.isolation import is_isolated
 from byzccl._torch.modules import own_buffers
 
@@ -31,8 +32,12 @@ class _Hook:
     def __reduce__(self) -> tuple[object, tuple[object, ...]]:
         return _Hook, ()
 
-    @outside_compiler
     def __call__(self, *_: object) -> None:
+        if not torch.compiler.is_compiling() or may_break_graph():
+            self._run()
+
+    @outside_compiler
+    def _run(self) -> None:
         if self._call is not None:
             self._call()
 
@@ -85,7 +90,12 @@ class RunningStatistics(Listener):
     def _after_pass(self) -> None:
         if self._is_in_pass and not is_isolated():
             self._is_in_pass = False
-            self._core.undo_damage(self._buffers(), may_have_loaded=False)
+            self._undo_damage(self._buffers(), may_have_loaded=False)
+
+    def _undo_damage(self, buffers: list[tuple[str, torch.Tensor]], may_have_loaded: bool) -> None:
+        self._core.undo_damage(buffers, may_have_loaded)
+        if count := self._core.take_news():
+            say("statistics-restored", count=count)
 
     def before_call(self, optimizer: torch.optim.Optimizer) -> None:
         """Small optimizers share a look, which would take longer than the step of each."""
@@ -100,7 +110,7 @@ class RunningStatistics(Listener):
             return
         buffers = self._buffers()
         if self._is_in_pass or self._core.has_run_again(buffers):
-            self._core.undo_damage(buffers, may_have_loaded=True)
+            self._undo_damage(buffers, may_have_loaded=True)
 
     def _is_training(self) -> bool:
         return any(getattr(layer(), "training", False) for _, layer in self._layers)

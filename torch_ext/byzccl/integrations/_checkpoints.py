@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -27,6 +28,9 @@ from byzccl._monitor.checkpoints import (
 from byzccl._training import robust_state
 from byzccl._training.robust import Robust
 from byzccl.errors import Error, FaultyDeviceError, InvalidArgument
+
+_OF_ONE_RANK = re.compile("rank|rng_state|random_states")
+"""Another rank may still be writing such a file."""
 
 
 def log_of(robust: Robust | None, *keywords: Mapping[str, Any] | None) -> Path | None:
@@ -53,6 +57,17 @@ def check_model(robust: Robust | None) -> None:
         if isinstance(error, FaultyDeviceError) or is_interrupt(error):
             raise
         say("model-not-searched", error=error_line(error))
+
+
+def record(robust: Robust | None, checkpoint: str | os.PathLike[str]) -> None:
+    """Gives the log the identity of what the framework has just saved. Call it on rank 0."""
+    if robust is None or robust._watch is None or log_of(robust) is None:
+        return
+    path = Path(checkpoint)
+    with suppress(OSError):  # The times of its files then date it.
+        files = [each for each in (path, *path.rglob("*")) if each.is_file()]
+        whole = [x for x in files if x == path or not _OF_ONE_RANK.search(x.name)]
+        robust._record_checkpoint(path, whole)
 
 
 def protected(folder: Path, log: Path, pattern: str, keep: int = 0) -> set[Path]:

@@ -101,6 +101,12 @@ class _Checkpoints:
         return Path(self._accelerator.project_dir, "checkpoints")
 
     def _save_state(self, save: Any, *arguments: Any, **keywords: Any) -> Any:
+        folder = self._check_and_save(save, *arguments, **keywords)
+        if self._accelerator.is_main_process:
+            _checkpoints.record(next(filter(_checkpoints.log_of, self._living()), None), folder)
+        return folder
+
+    def _check_and_save(self, save: Any, *arguments: Any, **keywords: Any) -> Any:
         config = self._accelerator.project_configuration
         # In all other jobs, many programs call save_state() on the main process alone.
         is_sharded = self._accelerator.distributed_type in ("FSDP", "DEEPSPEED")

@@ -22,6 +22,7 @@ from byzccl.integrations import _checkpoints, _strategy
 from byzccl.integrations._needs import needs
 
 with needs("lightning"):
+    from lightning.pytorch.plugins.io import AsyncCheckpointIO
     from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, Strategy
 
 _KEY = "byzccl"
@@ -189,6 +190,9 @@ class _GuardsCheckpoints(Strategy):
             if is_joint:
                 self.barrier()  # No rank may overwrite a file that rank 0 is about to rename.
         save(filepath, *more, **options)
+        is_written = not isinstance(self.checkpoint_io, AsyncCheckpointIO)
+        if self.is_global_zero and _is_followed(filepath) and is_written:
+            _checkpoints.record(self.robust, filepath)
 
     def remove_checkpoint(self, filepath: _Path) -> None:
         if not self._keep_if_needed(filepath):

@@ -145,10 +145,13 @@ class _Checkpoints:
         if is_joint := trainer.control.should_save:
             _checkpoints.check_model(self._callback.robust)
         folder = Path(trainer._get_output_dir(trial))
+        checkpoint = folder / f"checkpoint-{trainer.state.global_step}"
         if trainer.args.should_save:  # A damaged checkpoint that is half overwritten looks new.
-            (folder / f"checkpoint-{trainer.state.global_step}" / _STATE).unlink(missing_ok=True)
+            (checkpoint / _STATE).unlink(missing_ok=True)
         with self._own_rotation(is_joint) as limit:
             save(model, trial, **keywords)
+        if trainer.is_world_process_zero():
+            _checkpoints.record(self._callback.robust, checkpoint)
         if limit and is_joint:
             best = trainer.state.best_model_checkpoint
             saved = sort_checkpoints(str(folder), use_mtime=True, best_model_checkpoint=best)

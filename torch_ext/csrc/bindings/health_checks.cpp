@@ -379,6 +379,13 @@ void bind_meetings(py::module_& m) {
           },
           "monitor"_a, "source"_a, "step"_a, "timeout"_a, "has_steps"_a)
       .def(
+          "meet",
+          [](Meetings& self, py::handle monitor, py::handle source, Step step,
+             const std::string& text, Timeout timeout) {
+            return model_check_of(self, monitor, source, step).meet(text, timeout);
+          },
+          "monitor"_a, "source"_a, "step"_a, "text"_a, "timeout"_a)
+      .def(
           "close_model",
           [](Meetings& self, py::handle monitor, py::handle source, Step step, bool has_loaded) {
             return model_check_of(self, monitor, source, step).close(has_loaded);

@@ -68,10 +68,10 @@ std::vector<replicas::SavedTensor> saved_tensors_of(const py::list& saved, const
     places.emplace(reinterpret_cast<std::uintptr_t>(tensor.ptr()), i);
     std::optional<std::size_t> state_of;
     if (!parameter.is_none()) state_of = places.at(parameter.cast<std::uintptr_t>());
-    tensors.push_back({fields[0].cast<std::string>(), tensor.cast<at::Tensor>(),
-                       fields[2].cast<bool>(), fields[3].cast<bool>(), state_of,
-                       fields[4].cast<std::uintptr_t>(),
-                       own.is_none() ? at::Tensor() : own.cast<at::Tensor>()});
+    tensors.push_back(
+        {fields[0].cast<std::string>(), tensor.cast<at::Tensor>(), fields[2].cast<bool>(),
+         fields[3].cast<bool>(), state_of, fields[4].cast<std::uintptr_t>(),
+         own.is_none() ? at::Tensor() : own.cast<at::Tensor>(), fields[6].cast<bool>()});
   }
   return tensors;
 }
@@ -142,7 +142,6 @@ void bind_lost_updates(py::module_& m) {
           "monitor"_a, "step"_a, "reports"_a, "own_run"_a, "is_non_finite"_a,
           "reductions_per_update"_a)
       .def("was_non_finite", &LostUpdates::was_non_finite)
-      .def("give_up", &LostUpdates::give_up, "step"_a, "first"_a, "count"_a)
       .def("after_load", &LostUpdates::after_load)
       .def("report", [](const LostUpdates& self) { return Json(self.report()); })
       .def_static(
@@ -183,10 +182,12 @@ void bind_stalls(py::module_& m) {
           "is_stalled_alone"_a, "have_all_looked"_a)
       .def(
           "look_now",
-          [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& search) {
-            return self.look_now(monitor, step, {borrowed<std::optional<Damage>>(search)});
+          [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& search,
+             bool is_final) {
+            return self.look_now(monitor, step, {borrowed<std::optional<Damage>>(search)},
+                                 is_final);
           },
-          "monitor"_a, "step"_a, "search"_a)
+          "monitor"_a, "step"_a, "search"_a, "is_final"_a)
       .def("resume", &Stalls::resume);
   m.attr("STALL_PERIOD") = Stalls::kPeriod;
 }

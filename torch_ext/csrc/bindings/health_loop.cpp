@@ -40,12 +40,13 @@ void bind_health_loop(py::module_& m) {
       "repair",
       [](const Communicator& job, const c10::intrusive_ptr<c10d::Store>& store,
          const RepairPlan& plan, const std::optional<replicas::RepairedTensors>& own,
-         const NamedTensors& buffers, const decltype(replicas::RepairHost::connect)& connect) {
-        replicas::repair_or_throw(job, store, plan, own ? &*own : nullptr, buffers,
+         const NamedTensors& buffers, const replicas::BufferScales& scales,
+         const decltype(replicas::RepairHost::connect)& connect) {
+        replicas::repair_or_throw(job, store, plan, own ? &*own : nullptr, buffers, scales,
                                   {connect, see_signals});
       },
       py::arg("job"), py::arg("store"), py::arg("plan"), py::arg("own"), py::arg("buffers"),
-      py::arg("connect"), NoGil());
+      py::arg("scales"), py::arg("connect"), NoGil());
 }
 
 }  // namespace byzccl::torch

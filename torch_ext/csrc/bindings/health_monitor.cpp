@@ -9,6 +9,7 @@
 
 #include "csrc/health/inspections/saves.hpp"
 #include "csrc/health/monitor.hpp"
+#include "csrc/health/new_checkpoint.hpp"
 #include "torch_ext/csrc/bindings/health.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
 
@@ -239,7 +240,7 @@ void bind_record(py::module_& m) {
             return last ? python_of(as_finding(*last)) : py::none();
           },
           py::arg("source"))
-      .def("failing", &Record::failing)
+      .def("failing", &Record::failing, py::arg("only_with_proof") = false)
       .def(
           "stops",
           [](const Record& x, const py::object& on_fault) {
@@ -392,6 +393,8 @@ void bind_monitor(py::module_& m) {
           py::arg("error"), py::arg("is_stop"), py::arg("may_stop"))
       .def("take", &Monitor::take, py::arg("source"), py::arg("finding"),
            py::arg("is_of_subgroup") = false)
+      .def("allow_damage", &Monitor::allow_damage, py::arg("step"))
+      .def("end_allowance", &Monitor::end_allowance, py::arg("step"))
       .def_property_readonly("has_stopped", &Monitor::has_stopped)
       .def("saved", [](const Monitor& x) { return python_with(x.saved(), /*has_tuples=*/true); })
       .def(
@@ -412,9 +415,8 @@ void bind_saves(py::module_& m) {
       .def(py::init<>())
       .def(
           "before_save",
-          [](Saves& saves, Monitor& x, bool is_model, Step step, Step update, bool may_be_load,
+          [](Saves& saves, Monitor& x, Step step, Step update, bool is_certain,
              const py::object& search, const py::object& reports) {
-            const Saves::Part part = is_model ? Saves::Part::kModel : Saves::Part::kState;
             const auto found = [&] { return search().cast<std::optional<Damage>>(); };
             const auto sums = [&](bool may_wait) {
               Saves::Sums all;
@@ -425,13 +427,20 @@ void bind_saves(py::module_& m) {
               return all;
             };
             std::optional<Step> wrong;
-            may_stop(x, [&] {
-              wrong = saves.before_save(x, {part, step, update, may_be_load}, found, sums);
-            });
+            may_stop(
+                x, [&] { wrong = saves.before_save(x, {step, update, is_certain}, found, sums); });
             return wrong;
           },
-          py::arg("monitor"), py::arg("is_model"), py::arg("step"), py::arg("update"),
-          py::arg("may_be_load"), py::arg("search"), py::arg("reports"));
+          py::arg("monitor"), py::arg("step"), py::arg("update"), py::arg("is_certain"),
+          py::arg("search"), py::arg("reports"));
+  py::class_<NewCheckpoint>(m, "NewCheckpoint")
+      .def(py::init<Reporter&, Path, Step>(), py::arg("reporter"), py::arg("path"), py::arg("step"),
+           py::keep_alive<1, 2>())
+      .def_static("unfinished", &NewCheckpoint::unfinished, py::arg("path"))
+      .def("finish", &NewCheckpoint::finish)
+      .def("close", &NewCheckpoint::close, ReleasingGil());
+  m.def("record_checkpoint", &record_checkpoint, py::arg("reporter"), py::arg("path"),
+        py::arg("files"), py::arg("step"));
 }
 
 }  // namespace

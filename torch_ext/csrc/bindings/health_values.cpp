@@ -66,6 +66,7 @@ void fields(Failed& x, const auto& visit) {
   visit("step", x.step);
   visit("notice", x.notice);
   visit("ranks", x.ranks);
+  visit("is_proof", x.is_proof);
 }
 void fields(Damaged& x, const auto& visit) {
   visit("step", x.step);

@@ -126,8 +126,12 @@ void bind_measurements(py::module_& m) {
   m.def("sketches", &replicas::sketches, py::arg("tensors"), NoGil());
   m.def("is_rounding", &replicas::is_rounding, py::arg("own"), py::arg("usual"));
   m.def("find_master_weights", &replicas::find_master_weights, py::arg("stepped"),
-        py::arg("parameters"));
-  m.def("find_ruined_statistic", &replicas::find_ruined_statistic, py::arg("buffers"), NoGil());
+        py::arg("parameters"), py::arg("are_alike"));
+  m.def("find_alike", &replicas::find_alike, py::arg("stepped"), py::arg("parameters"), NoGil());
+  py::class_<replicas::BufferScales>(m, "BufferScales")
+      .def(py::init<>())
+      .def("inspect", &replicas::BufferScales::inspect, py::arg("buffers"), NoGil())
+      .def("accept", &replicas::BufferScales::accept);
 }
 
 void bind_running_statistics(py::module_& m) {
@@ -138,6 +142,7 @@ void bind_running_statistics(py::module_& m) {
       .def("remember", &RunningStatistics::remember, py::arg("buffers"))
       .def("undo_damage", &RunningStatistics::undo_damage, py::arg("buffers"),
            py::arg("may_have_loaded"))
+      .def("take_news", &RunningStatistics::take_news)
       .def("has_run_again", &RunningStatistics::has_run_again, py::arg("buffers"));
 }
 

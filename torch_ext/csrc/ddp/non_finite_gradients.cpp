@@ -3,9 +3,11 @@
 
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/_foreach_norm.h>
+#include <ATen/ops/cat.h>
 #include <ATen/ops/full.h>
 #include <ATen/ops/isfinite.h>
 #include <ATen/ops/stack.h>
+#include <ATen/ops/where.h>
 #include "csrc/health/step.hpp"
 
 #include <algorithm>
@@ -36,13 +38,20 @@ constexpr double kAbstention = 0.5;
 /// A tie must not become a majority by rounding.
 constexpr double kMajority = 0.501;
 
-/// Returns [gradients] bool.
-at::Tensor find_non_finite(std::vector<at::Tensor> gradients) {
+/// The squared distances of 2^40 such values still fit into float32.
+constexpr double kLargestSafeValue = 0x1p40;
+
+/// Returns [gradients].
+at::Tensor largest_values(std::vector<at::Tensor> gradients) {
   for (at::Tensor& each : gradients) {
     if (each.numel() == 0) each = each.new_zeros({1});  // An empty tensor has no maximum.
   }
-  const double infinity = std::numeric_limits<double>::infinity();
-  return at::isfinite(at::stack(at::_foreach_norm(gradients, infinity))).logical_not();
+  return at::stack(at::_foreach_norm(gradients, std::numeric_limits<double>::infinity()));
+}
+
+/// The distances of float16 cannot overflow, and those of float64 have their own range.
+bool is_scalable(const at::Tensor& gradient) {
+  return gradient.scalar_type() == at::kFloat || gradient.scalar_type() == at::kBFloat16;
 }
 
 /// The algorithm sketched has no median. It trusts the code of all ranks, so a mean counts votes.
@@ -110,33 +119,42 @@ bool NonFiniteGradients::is_still_needed(Communicator& communicator, const Rule&
 
 void NonFiniteGradients::look(const Tensors& parameters, const Tensors& gradients) {
   const at::NoGradGuard no_grad;
-  if (!gradients.empty()) count(parameters, find_non_finite(gradients));
+  if (!gradients.empty()) count(parameters, at::isfinite(largest_values(gradients)).logical_not());
 }
 
 at::Tensor NonFiniteGradients::set_aside(Communicator& communicator, const Ballot& ballot,
                                          const Tensors& parameters, const Tensors& gradients) {
   const at::NoGradGuard no_grad;
   const InCallOrder order;
-  const at::Tensor votes = find_non_finite(gradients).to(at::kFloat);
+  const at::Tensor largest = largest_values(gradients);
+  const at::Tensor excess = largest.div(kLargestSafeValue).to(at::kFloat).nan_to_num(0, 0).max();
+  const at::Tensor votes =
+      at::cat({at::isfinite(largest).logical_not().to(at::kFloat), excess.unsqueeze(0)});
   if (!ballot.vote.counts()) votes.fill_(kAbstention);
   reduce_whole(communicator, rule_for_votes(communicator), {votes},
                {.lowers_f = ballot.lowers_f, .checks_result = ballot.checks_result});
-  const at::Tensor is_non_finite = votes.gt(kMajority);
+  const at::Tensor is_non_finite = votes.slice(0, 0, -1).gt(kMajority);
   // If nothing is left to protect, the rule must fail closed, and must not learn from zeros.
-  at::Tensor aside = is_non_finite.logical_and(is_non_finite.all().logical_not());
+  const at::Tensor aside = is_non_finite.logical_and(is_non_finite.all().logical_not());
+  // Unlike a logarithm, the bits of the exponent are the same on every device.
+  constexpr std::int32_t kExponentBits = 0x7f800000;
+  at::Tensor scale = votes[-1].nan_to_num(1, 1).clamp_min(1);
+  scale = scale.view(at::kInt).bitwise_and(kExponentBits).view(at::kFloat);
+  if (!std::ranges::all_of(gradients, is_scalable)) scale.fill_(1);
   for (std::size_t i = 0; i < gradients.size(); ++i)
-    gradients[i].masked_fill_(aside[static_cast<std::int64_t>(i)], 0);
-  if (is_captured_) return aside;
+    gradients[i].masked_fill_(aside[static_cast<std::int64_t>(i)], 0).div_(scale);
+  at::Tensor factors = at::where(aside, restores_ ? kNotANumber : 1.0, scale);
+  if (is_captured_) return factors;
   count(parameters, is_non_finite);
-  has_set_aside_ = has_set_aside_.defined() ? has_set_aside_.logical_or(aside.any()) : aside.any();
-  return aside;
+  const at::Tensor has_acted = aside.any().logical_or(scale.gt(1));
+  has_set_aside_ = has_set_aside_.defined() ? has_set_aside_.logical_or(has_acted) : has_acted;
+  return factors;
 }
 
 void NonFiniteGradients::restore(const at::Tensor& aside, const Tensors& results) const {
-  if (!restores_) return;
   const at::NoGradGuard no_grad;
   for (std::size_t i = 0; i < results.size(); ++i)
-    results[i].masked_fill_(aside[static_cast<std::int64_t>(i)], kNotANumber);
+    results[i].mul_(aside[static_cast<std::int64_t>(i)]);
   if (!aside.is_cpu()) cuda_part(aside.device()).record_current_stream(aside);
 }
 

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // Finds the parameters whose gradients stay non-finite, and keeps them out of the reductions, which
-// would otherwise fail closed for all other parameters too (docs/guide/bad_gradients.md).
+// would otherwise fail closed for all other parameters too (docs/guide/bad_gradients.md). It also
+// scales down finite gradients whose distances overflow.
 
 #pragma once
 
@@ -40,13 +41,14 @@ class NonFiniteGradients {
   /// For kLook. `gradients` has this rank's values for each of the `parameters`.
   void look(const Tensors& parameters, const Tensors& gradients);
   /// For kIsolate, on all ranks. It fills the gradients with zeros that are not finite on more than
-  /// half of the voters, unless all are like that. It waits for no device, except after survive().
-  /// @return [parameters] bool, true for those gradients
+  /// half of the voters, unless all are like that. If the others are huge, all ranks divide them by
+  /// one power of two. It waits for no device, except after survive().
+  /// @return [parameters] the factors for restore()
   /// @throws as Communicator's calls
   at::Tensor set_aside(Communicator& communicator, const Ballot& ballot, const Tensors& parameters,
                        const Tensors& gradients);
-  /// Fills the results of those gradients with NaN, which a loss scaler and the program must see.
-  /// With Ballot::discards_non_finite they keep their zeros.
+  /// Undoes that division, and fills the results of the cleared gradients with NaN, which a loss
+  /// scaler and the program must see. With Ballot::discards_non_finite they keep their zeros.
   void restore(const at::Tensor& aside, const Tensors& results) const;
 
   /// Call it after each update, or when the program has skipped one. It returns the parameters that

@@ -3,6 +3,8 @@
 #include <torch/nn/module.h>
 #include <unistd.h>
 
+#include <c10/util/ScopeExit.h>
+
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/launcher.hpp>
@@ -13,6 +15,7 @@
 #include <tuple>
 #include <utility>
 
+#include "csrc/health/new_checkpoint.hpp"
 #include "csrc/rule/job_setting.hpp"
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
@@ -310,6 +313,8 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
     BYZCCL_CHECK(!captures || !precision_->scales(),
                  describe_host_work("the loss scale of float16"));
     buffers_->undo_damage(tensors_.buffers);
+    if (const auto count = buffers_->take_news())
+      monitor_->core().reporter().say("statistics-restored", {{"count", *count}});
     monitor_->before_backward(captures);
     warn_of_unscaled_pass();
     precision_->run(loss, reducer_->tensors(), /*is_local=*/false, [&](const at::Tensor& scaled) {
@@ -452,6 +457,26 @@ void RobustDataParallel::save(::torch::serialize::OutputArchive& archive) {
   if (refresh_) refresh_(tensors_);
   const std::string health = monitor_->state();
   write_state(archive, state(), steps(), health);
+}
+
+void RobustDataParallel::save_checkpoint(
+    const std::filesystem::path& path,
+    const std::function<void(const std::filesystem::path&)>& write) {
+  if (refresh_) refresh_(tensors_);
+  monitor_->before_save(/*is_certain=*/true);
+  health::NewCheckpoint checkpoint(monitor_->core().reporter(), path, steps());
+  write(health::NewCheckpoint::unfinished(path));
+  checkpoint.finish();
+}
+
+void RobustDataParallel::allow_damage(const std::function<void()>& work) {
+  monitor_->core().allow_damage(steps());
+  const auto at_end = c10::make_scope_exit([this] { monitor_->core().end_allowance(steps()); });
+  work();
+}
+
+void RobustDataParallel::add_copy(const NamedTensors& parameters) {
+  monitor_->add_copy(parameters);
 }
 
 void RobustDataParallel::load(::torch::serialize::InputArchive& archive) {

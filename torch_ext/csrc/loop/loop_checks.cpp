@@ -287,8 +287,8 @@ void LoopChecks::repair() {
   const Pause pause(*this);
   replicas::RepairedTensors tensors = replicas_.repairable(model_.held());
   tensors[wanted->also.emplace_back("the optimizers' common state")] = model_.common_state();
-  const std::optional<std::string> error =
-      replicas::repair(communicator_, repair_store_, *wanted, tensors, model_.buffers());
+  const std::optional<std::string> error = replicas::repair(
+      communicator_, repair_store_, *wanted, tensors, model_.buffers(), replicas_.scales());
   model_.note_repair();
   if (error && wanted->wanted.contains(communicator_.rank()))
     monitor_.reporter().say("repair-failed", {{"error", *error}},

@@ -4,7 +4,9 @@
 #include <torch/optim/optimizer.h>
 
 #include <algorithm>
+#include <iterator>
 #include <mutex>
+#include <ranges>
 #include <utility>
 
 #include "torch_ext/csrc/replicas/master_weights.hpp"
@@ -112,7 +114,8 @@ replicas::HeldParameters LoopModel::held() {
   std::vector<at::Tensor> outside;
   for (std::size_t i = of_module; i < all.size(); ++i) outside.push_back(all[i].parameter);
   const std::vector<at::Tensor> replicated = unstepped(reducer_.replicated());
-  for (const std::size_t index : replicas::find_master_weights(outside, replicated)) {
+  for (const std::size_t index :
+       replicas::find_master_weights(outside, replicated, are_alike(outside))) {
     replicas::HeldParameter& master = all[of_module + index];
     master.name = concat(index, " of the master weights");
     master.is_compared = master.is_trained = master.is_master = true;
@@ -121,6 +124,39 @@ replicas::HeldParameters LoopModel::held() {
   }
   if (loss_scale_.defined()) all.push_back({"the loss scale", loss_scale_});
   return all;
+}
+
+replicas::SavedModel LoopModel::saved() {
+  replicas::SavedModel model = replicas::saved_model(held(), buffers_);
+  for (const auto& [index, copy] : copies_ | std::views::enumerate) {
+    for (const auto& [name, tensor] : copy) {
+      model.tensors.push_back({.name = name + " of a copy of the model",
+                               .tensor = tensor,
+                               .is_parameter = true,
+                               .model = static_cast<std::uintptr_t>(index),
+                               .is_of_copy = true});
+    }
+  }
+  return model;
+}
+
+std::vector<bool> LoopModel::are_alike(const std::vector<at::Tensor>& stepped) const {
+  const auto is_alike = [&](const at::Tensor& x) {
+    return alike_.contains(x.unsafeGetTensorImpl());
+  };
+  return std::ranges::to<std::vector>(stepped | std::views::transform(is_alike));
+}
+
+void LoopModel::note_alike(const ::torch::optim::Optimizer& optimizer) {
+  std::vector<at::Tensor> outside;
+  for (const auto& group : optimizer.param_groups()) {
+    std::ranges::copy_if(group.params(), std::back_inserter(outside),
+                         [this](const at::Tensor& each) { return is_unreduced(each); });
+  }
+  if (outside.empty() || is_capturing(outside.front().device())) return;
+  for (const std::size_t index :
+       replicas::find_alike(outside, unstepped(reducer_.replicated(), &optimizer)))
+    alike_.insert(outside[index].unsafeGetTensorImpl());
 }
 
 void LoopModel::note_origins(const OptimizerHandles& optimizer) {
@@ -190,7 +226,8 @@ LoopModel::KnownOptimizer& LoopModel::add(OptimizerHandles handles) {
 }
 
 void LoopModel::before_update(::torch::optim::Optimizer& optimizer) {
-  if (KnownOptimizer* const known = find(optimizer)) known->handles.write_back(optimizer);
+  KnownOptimizer* const known = find(optimizer);
+  known != nullptr ? known->handles.write_back(optimizer) : note_alike(optimizer);
 }
 
 bool LoopModel::after_update(::torch::optim::Optimizer& optimizer, bool is_needed,

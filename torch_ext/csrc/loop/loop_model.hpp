@@ -10,6 +10,7 @@
 #include <string>
 #include <unordered_map>
 #include <unordered_set>
+#include <utility>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
@@ -34,7 +35,8 @@ class LoopModel {
   /// It includes the parameters of the optimizers that belong to no replica. Of those, only master
   /// weights are compared.
   replicas::HeldParameters held();
-  replicas::SavedModel saved() { return replicas::saved_model(held(), buffers_); }
+  replicas::SavedModel saved();
+  void add_copy(NamedTensors parameters) { copies_.push_back(std::move(parameters)); }
 
   /// Gives the optimizer the numbers that a repair has changed.
   void before_update(::torch::optim::Optimizer& optimizer);
@@ -68,6 +70,8 @@ class LoopModel {
   /// Returns those of the parameters that neither a known optimizer nor the `further` one holds.
   std::vector<at::Tensor> unstepped(const NamedTensors& parameters,
                                     const ::torch::optim::Optimizer* further = nullptr) const;
+  std::vector<bool> are_alike(const std::vector<at::Tensor>& stepped) const;
+  void note_alike(const ::torch::optim::Optimizer& optimizer);
   void note_origins(const OptimizerHandles& optimizer);
   KnownOptimizer* find(const ::torch::optim::Optimizer& optimizer);
   KnownOptimizer& add(OptimizerHandles handles);
@@ -80,6 +84,8 @@ class LoopModel {
   std::vector<KnownOptimizer> optimizers_;                 // in the order of their first steps
   std::int64_t calls_ = 0;                                 // of after_update()
   std::unordered_map<const void*, std::int64_t> origins_;  // as in HeldParameter
+  std::unordered_set<const void*> alike_;                  // as from find_alike()
+  std::vector<NamedTensors> copies_;
 };
 
 }  // namespace byzccl::torch

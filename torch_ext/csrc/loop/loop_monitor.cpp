@@ -544,7 +544,7 @@ bool LoopMonitor::check_model(std::chrono::milliseconds timeout) {
   return is_sound;
 }
 
-std::string LoopMonitor::state() {
+std::optional<std::int64_t> LoopMonitor::before_save(bool is_certain) {
   const std::int64_t update = updates_.count().value_or(steps());
   const auto sums = [this](bool /*may_wait*/) {  // The rest of the state needs that wait too.
     fetch_steps(/*all=*/true);
@@ -552,9 +552,13 @@ std::string LoopMonitor::state() {
     for (const auto& [number, each] : untaken_) all.emplace_back(number, each->report.check);
     return all;
   };
-  const std::optional<std::int64_t> wrong = saves_.before_save(
-      monitor_, {health::Saves::Part::kState, steps(), update},
-      [this] { return checks_.search(/*is_last=*/true); }, sums);
+  return saves_.before_save(
+      monitor_, {steps(), update, is_certain}, [this] { return checks_.search(/*is_last=*/true); },
+      sums);
+}
+
+std::string LoopMonitor::state() {
+  const std::optional<std::int64_t> wrong = before_save(/*is_certain=*/false);
   health::Saved saved = monitor_.saved();
   if (!saved.wrong_collective_step) saved.wrong_collective_step = wrong;
   const health::Json updates = is_captured_ ? health::Json() : health::Json(updates_.count());

@@ -76,6 +76,9 @@ class LoopMonitor final : private health::Host {
   bool check_model(std::chrono::milliseconds timeout);
   /// Returns the text that an archive keeps. @throws FaultyDeviceError as health::Saves does
   std::string state();
+  /// As in health::Saves.
+  std::optional<std::int64_t> before_save(bool is_certain);
+  void add_copy(NamedTensors parameters) { model_.add_copy(std::move(parameters)); }
   /// @throws InvalidArgument if `state` is malformed
   static health::Json parse_state(const std::optional<std::string>& state);
   void load(std::int64_t steps, const health::Json& state);

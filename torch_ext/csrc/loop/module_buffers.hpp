@@ -26,6 +26,7 @@ class ModuleBuffers {
 
   /// Undoes the forward passes since the last call in the layers whose statistics they have ruined.
   void undo_damage(const NamedTensors& buffers);
+  std::optional<std::int64_t> take_news() { return statistics_.take_news(); }
   /// Call it before a CUDA graph captures a step, which then exchanges no buffers.
   /// @throws InvalidArgument if `robust_buffers` is true
   void check_capture() const;

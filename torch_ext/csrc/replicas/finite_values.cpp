@@ -130,7 +130,7 @@ class FiniteValues::Reading {
   /// Returns which of the values that a tensor has when it is first seen may be intended.
   static Counts allowance(const SavedTensor& saved, Counts first) {
     if (is_running_statistic(saved.name)) return {};
-    if (saved.is_trained) first.nan = 0;
+    if (saved.is_trained || saved.is_of_copy) first.nan = 0;
     return first;
   }
 
@@ -243,7 +243,7 @@ class FiniteValues::Reading {
       found.gaps.insert("single numbers that are infinite, which may be bounds");
     } else if (now.sum() > 0 &&
                exceeds(item, now, allowed.contains(key) ? allowed[key] : Counts())) {
-      const Damage damage{saved.name, place_of(item, now), 0, is_trained(item)};
+      const Damage damage{saved.name, place_of(item, now), 0, is_trained(item), saved.is_of_copy};
       if (extreme && now.sum() == 1) {
         found.doubts.push_back({damage, *extreme});
       } else {
@@ -264,7 +264,8 @@ class FiniteValues::Reading {
   /// Remembers the size unless it has jumped, and adds to `found` if it is huge.
   void follow_size(const Item& item) {
     const Key key = item.key_of_size();
-    const Size now{item.size, item.saved.is_trained ? 0 : version_of(item.saved.tensor)};
+    const bool changes = item.saved.is_trained || item.saved.is_of_copy;
+    const Size now{item.size, changes ? 0 : version_of(item.saved.tensor)};
     const double least = item.is_state() ? kLargestState : kLargestWeight;
     if (item.size <= least) {
       owner_.sizes_[key] = now;
@@ -274,7 +275,7 @@ class FiniteValues::Reading {
     Size before = is_known ? owner_.sizes_.at(key) : now;
     // An optimizer creates its state after the first check. One number may be a bound.
     if (!is_known && item.values.numel() > 1 &&
-        (item.is_state() || (item.saved.is_trained && is_lone_spike(item, least))))
+        (item.is_state() || (changes && is_lone_spike(item, least))))
       before = {};
     const double limit = std::max(least, health::kDamagingJump * before.largest);
     const bool is_unexplained = item.size > limit && before.version == now.version;
@@ -289,7 +290,8 @@ class FiniteValues::Reading {
       found.extremes.push_back(*extreme);
       return;
     }
-    const Damage damage{item.saved.name, place_of(item, {}), item.size, is_trained(item)};
+    const Damage damage{item.saved.name, place_of(item, {}), item.size, is_trained(item),
+                        item.saved.is_of_copy};
     if (!extreme) {
       found.damages.push_back(damage);
       return;

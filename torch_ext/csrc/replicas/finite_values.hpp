@@ -33,6 +33,7 @@ struct SavedTensor {
   /// This rank's dense values, if `tensor` does not hold them itself. Nothing is read if they are
   /// undefined.
   std::optional<at::Tensor> local_values = std::nullopt;
+  bool is_of_copy = false;  ///< as in health::Damage
 };
 
 struct SavedModel {

@@ -136,6 +136,14 @@ Answer ModelCheck::check(Clock::duration timeout, bool has_steps) const {
   return is_sound;
 }
 
+std::string ModelCheck::meet(const std::string& text, Clock::duration timeout) const {
+  const std::string topic = meetings.topic(occasion, "save");
+  const auto all = meetings.gather(member, topic, text, greatest, timeout);
+  if (!all) throw Error("not all ranks have reached this point of the save: " + all.error().reason);
+  meetings.leave(member, topic);
+  return *all;
+}
+
 bool ModelCheck::close(bool has_loaded) const {
   bool has_met = meet_at_close(*this);
   const bool is_over = monitor.has_stopped();  // The run has had its verdict.

@@ -72,6 +72,8 @@ struct ModelCheck {
   /// step clean. Each wait for the other ranks ends after `timeout`.
   /// @param has_steps  whether the monitor has got all steps so far
   std::expected<bool, health::NoResult> check(Clock::duration timeout, bool has_steps = true) const;
+  /// Waits for all ranks, and returns the greatest of their texts. @throws Error
+  std::string meet(const std::string& text, Clock::duration timeout) const;
   /// Searches the model for the last time. The ranks do that together if they all call it at about
   /// this time, and it returns whether they have. It compares and repairs no replicas, because one
   /// rank may have loaded other weights to test them.

@@ -165,7 +165,8 @@ void repair_tensor(ReductionSequence& votes, const TensorName& name, const at::T
 }
 
 /// Buffers are each rank's own if their names, shapes or dtypes differ.
-void repair_buffers(Communicator& team, bool is_donor, const NamedTensors& own, bool takes) {
+void repair_buffers(Communicator& team, bool is_donor, const NamedTensors& own,
+                    const BufferScales& scales, bool takes) {
   verify::FieldWriter kinds;
   for (const auto& [name, buffer] : own)
     kinds << concat(name, " ", buffer.scalar_type(), " ", buffer.sizes());
@@ -174,7 +175,7 @@ void repair_buffers(Communicator& team, bool is_donor, const NamedTensors& own, 
   NamedTensors usual = own;
   for (auto& [name, buffer] : usual) buffer = buffer.clone(at::MemoryFormat::Contiguous);
   BufferMedians(/*resets=*/false).exchange(team, usual, /*step=*/0, is_donor);
-  if (takes) replace_ruined_buffers(own, usual);
+  if (takes) scales.replace_ruined(own, usual);
 }
 
 std::shared_ptr<Communicator> connect_team(const Communicator& job,
@@ -201,7 +202,8 @@ std::string RepairPlan::key() const { return concat("repair/", nonce, "/", donor
 
 void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Store>& store,
                      const RepairPlan& given, const RepairedTensors* own,
-                     const NamedTensors& buffers, const RepairHost& host) {
+                     const NamedTensors& buffers, const BufferScales& scales,
+                     const RepairHost& host) {
   const RepairPlan plan = with_trusted_donors(given, job);
   const std::vector<int> ranks = ranks_of_part(job);
   const std::vector<int> team = team_of(plan, ranks);
@@ -226,7 +228,7 @@ void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Sto
                   required.contains(name.first));
   }
   for (const bool are_statistics : {true, false}) {
-    repair_buffers(*among, is_donor, replaceable_buffers(buffers, are_statistics),
+    repair_buffers(*among, is_donor, replaceable_buffers(buffers, are_statistics), scales,
                    plan.wanted.contains(job.rank()));
   }
 }
@@ -234,13 +236,13 @@ void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Sto
 std::optional<std::string> repair(const Communicator& job,
                                   const c10::intrusive_ptr<c10d::Store>& store,
                                   const RepairPlan& plan, const RepairedTensors& own,
-                                  const NamedTensors& buffers) {
+                                  const NamedTensors& buffers, const BufferScales& scales) {
   const auto connect = [&](const std::vector<int>& team) {
     return connect_team(job, c10::make_intrusive<c10d::PrefixStore>(plan.key() + "/team", store),
                         team);
   };
   try {
-    repair_or_throw(job, store, plan, &own, buffers, {connect});
+    repair_or_throw(job, store, plan, &own, buffers, scales, {connect});
     return std::nullopt;
   } catch (const std::exception& error) {
     return message_of(error);

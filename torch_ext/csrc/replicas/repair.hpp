@@ -18,6 +18,7 @@
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
+#include "torch_ext/csrc/replicas/ruined_buffers.hpp"
 
 namespace byzccl::torch::replicas {
 
@@ -49,7 +50,8 @@ struct RepairPlan {
 std::optional<std::string> repair(const Communicator& job,
                                   const c10::intrusive_ptr<c10d::Store>& store,
                                   const RepairPlan& plan, const RepairedTensors& own,
-                                  const NamedTensors& buffers = {});
+                                  const NamedTensors& buffers = {},
+                                  const BufferScales& scales = {});
 
 /// What Python does in its own way.
 struct RepairHost {
@@ -65,6 +67,7 @@ struct RepairHost {
 /// @throws Error, or what torch or the host throws
 void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Store>& store,
                      const RepairPlan& given, const RepairedTensors* own,
-                     const NamedTensors& buffers, const RepairHost& host);
+                     const NamedTensors& buffers, const BufferScales& scales,
+                     const RepairHost& host);
 
 }  // namespace byzccl::torch::replicas

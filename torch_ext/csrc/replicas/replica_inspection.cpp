@@ -149,7 +149,7 @@ ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monit
   const std::int64_t* next_checksum = checksums.const_data_ptr<std::int64_t>();
   std::vector<Sketch> all = sketches(values);
   Json listed = Json::array();
-  const std::string ruined = monitor.settings().enforces ? find_ruined_statistic(buffers) : "";
+  const std::string ruined = monitor.settings().enforces ? scales_.inspect(buffers) : "";
   verify::FieldWriter bits;
   bits << ruined;
   for (std::size_t i = 0; i < rows.size(); ++i) {
@@ -233,6 +233,7 @@ health::Findings ReplicaInspection::accept(const health::Monitor& monitor, std::
     if (!may_repair || donors.at(0) % parts_ != monitor.ranks().own % parts_) continue;
     repair_ = {out.nonce, donors, {wanted.begin(), wanted.end()}, spread_to(step, out)};
   }
+  if (out.repairs.empty()) scales_.accept();
   note_agreement(step, out);
   note_own_state(out);
   vote_.remember(out.unequal, out.split);

@@ -69,6 +69,7 @@ class ReplicaInspection {
   /// Returns what a repair copies, without the state that is each rank's own. A write to these
   /// aliases does not count as one of the program.
   RepairedTensors repairable(const HeldParameters& parameters) const;
+  const BufferScales& scales() const { return scales_; }
   /// The metric "damaged_replicas".
   std::int64_t damaged_replicas() const { return damaged_replicas_; }
 
@@ -94,6 +95,7 @@ class ReplicaInspection {
   std::set<std::pair<std::string, std::string>> own_state_;  // It is no longer compared.
   bool has_masters_ = false;                                 // in the last report
   std::optional<RepairPlan> repair_;
+  BufferScales scales_;
   std::int64_t damaged_replicas_ = 0;
 };
 BYZCCL_JSON_FIELDS(ReplicaInspection::Report, nonce, bits, rows, is_partial)

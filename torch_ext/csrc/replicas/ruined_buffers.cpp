@@ -19,7 +19,8 @@ namespace {
 
 /// A flip of the top exponent bit takes an ordinary value beyond the square of this.
 constexpr double kLargestScale = 0x1p50;
-/// The ranks' data differ by less. Nothing is known of what a program keeps in other buffers.
+/// A rank's data change by less between two checks. Nothing is known of what a program keeps in
+/// other buffers.
 constexpr double kFactorOfStatistics = 10, kFactorOfOthers = 0x1p40;
 
 /// Returns the name of a running statistic's layer, or that of any other buffer.
@@ -40,8 +41,8 @@ std::vector<double> scales_of_buffers(const NamedTensors& buffers) {
 }
 
 /// A scale is at least 1, which is the initial one of a layer.
-std::map<std::string, double> scales_by_owner(const NamedTensors& buffers) {
-  const std::vector<double> scales = scales_of_buffers(buffers);
+std::map<std::string, double> scales_by_owner(const NamedTensors& buffers,
+                                              const std::vector<double>& scales) {
   std::map<std::string, double> largest;
   for (std::size_t i = 0; i < scales.size(); ++i) {
     double& scale = largest.try_emplace(owner_of_buffer(buffers[i].first), 1).first->second;
@@ -63,23 +64,28 @@ NamedTensors replaceable_buffers(const NamedTensors& buffers, bool are_statistic
   return those;
 }
 
-std::string find_ruined_statistic(const NamedTensors& buffers) {
+std::string BufferScales::inspect(const NamedTensors& buffers) {
   const NamedTensors statistics = replaceable_buffers(buffers, /*are_statistics=*/true);
   const std::vector<double> scales = scales_of_buffers(statistics);
+  inspected_ = scales_by_owner(statistics, scales);
+  std::erase_if(inspected_, [](const auto& each) { return each.second > kLargestScale; });
   for (std::size_t i = 0; i < scales.size(); ++i) {
     if (scales[i] > kLargestScale) return statistics[i].first;
   }
   return "";
 }
 
-void replace_ruined_buffers(const NamedTensors& own, const NamedTensors& usual) {
-  const std::map<std::string, double> scales = scales_by_owner(own);
-  const std::map<std::string, double> usual_scales = scales_by_owner(usual);
+void BufferScales::replace_ruined(const NamedTensors& own, const NamedTensors& usual) const {
+  const std::map<std::string, double> scales = scales_by_owner(own, scales_of_buffers(own));
+  const std::map<std::string, double> usual_scales =
+      scales_by_owner(usual, scales_of_buffers(usual));
   for (std::size_t i = 0; i < own.size(); ++i) {
     const auto& [name, buffer] = own[i];
     const std::string owner = owner_of_buffer(name);
     const double factor = is_running_statistic(name) ? kFactorOfStatistics : kFactorOfOthers;
-    if (scales.at(owner) > factor * usual_scales.at(owner)) buffer.copy_(usual[i].second);
+    const double earlier = sound_.contains(owner) ? sound_.at(owner) : 0;
+    if (scales.at(owner) > factor * std::max(usual_scales.at(owner), earlier))
+      buffer.copy_(usual[i].second);
   }
 }
 

@@ -125,6 +125,8 @@ class RunningStatistics::Layers {
     growth_ = at::full({layers, 1}, kInfinity, scales_.options());
     initial_ = at::zeros({width}, scales_.options());
     initial_.narrow(0, 0, 1).fill_(1);
+    undone_ = at::zeros({}, integers);
+    undone_on_host_ = kept_.is_cpu() ? undone_ : undone_.cpu().pin_memory();
   }
 
   bool has_shapes_of(const StatisticsGroup& group) const {
@@ -143,7 +145,9 @@ class RunningStatistics::Layers {
     since_growth_.copy_(old.since_growth_);
     growth_.copy_(old.growth_);
     scales_.copy_(old.scales_);
+    undone_on_host_.copy_(undone_.copy_(old.undone_));
   }
+  std::int64_t undone() const { return *undone_on_host_.const_data_ptr<std::int64_t>(); }
 
   void remember(const StatisticsGroup& group) {
     kept_.copy_(concatenate(group));
@@ -158,6 +162,7 @@ class RunningStatistics::Layers {
       kept_.copy_(now);
       return;
     }
+    undone_on_host_.copy_(undone_.add_(is_ruined.any()), /*non_blocking=*/true);
     kept_.copy_(at::where(is_ruined.index_select(0, layer_of_), kept_, now));
     // The data has its own version, because autograd has saved the buffers and rejects a change.
     std::vector<at::Tensor> data;
@@ -211,6 +216,8 @@ class RunningStatistics::Layers {
   at::Tensor growth_;              // [layers, 1] the largest that this pass may cause
   at::Tensor initial_;             // [tensors of a layer] the scales of a new layer
   at::Tensor scales_;              // [layers, tensors of a layer] after the last pass
+  at::Tensor undone_;              // the number of passes
+  at::Tensor undone_on_host_;
 };
 
 bool is_running_statistic(std::string_view name) {
@@ -250,6 +257,15 @@ void RunningStatistics::undo_damage(const Buffers& buffers, bool may_have_loaded
   const bool has_loaded = may_have_loaded && stamps_of(buffers, true) != statistics_;
   for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].undo_damage(groups[i], !has_loaded);
   note_stamps(buffers);
+}
+
+std::optional<std::int64_t> RunningStatistics::take_news() {
+  constexpr std::int64_t kMostSingleNews = 100;  // Beyond these, they come as the number doubles.
+  std::int64_t undone = 0;
+  for (const Layers& each : groups_) undone = std::max(undone, each.undone());
+  told_ = std::min(told_, undone);  // Other layers count anew.
+  if (undone == told_ || (told_ >= kMostSingleNews && undone < 2 * told_)) return std::nullopt;
+  return told_ = undone;
 }
 
 bool RunningStatistics::has_run_again(const Buffers& buffers) const {

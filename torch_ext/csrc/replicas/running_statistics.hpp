@@ -7,6 +7,7 @@
 #include <ATen/core/Tensor.h>
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -44,6 +45,9 @@ class RunningStatistics {
   /// @param may_have_loaded  whether the program may have written the statistics in between. If it
   ///                         has, they may have any finite size.
   void undo_damage(const Buffers& buffers, bool may_have_loaded);
+  /// Returns the number of undone passes so far, if it has grown and is due for the warning
+  /// "statistics-restored". A device tells of a pass only when it has run it.
+  std::optional<std::int64_t> take_news();
   /// Whether a layer has run again since then, as it does under activation checkpointing. BatchNorm
   /// then changes the version of its counter, but not of its statistics, as a load would.
   bool has_run_again(const Buffers& buffers) const;
@@ -61,6 +65,7 @@ class RunningStatistics {
   std::vector<Layers> groups_;
   Stamps statistics_;
   Stamps others_;
+  std::int64_t told_ = 0;
 };
 
 }  // namespace byzccl::torch::replicas

@@ -45,7 +45,7 @@ struct Replica {
   std::optional<std::int64_t> agreements = std::nullopt;
   /// The higher ranks that have reported the same. They must be faulty if and only if this one is.
   Ranks copies = {};
-  std::string ruined = {};  ///< find_ruined_statistic(), if a repair may follow
+  std::string ruined = {};  ///< BufferScales::inspect(), if a repair may follow
 };
 
 /// Finds what differs, and what of that may be overwritten. It is the same on all ranks.

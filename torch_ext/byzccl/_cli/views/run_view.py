@@ -277,7 +277,7 @@ class RunView:
             case "alive":
                 self.step = int(entry["step"])
             # The step of a warning may predate a checkpoint, and must not count as a run's first.
-            case event if event == "warning" or entry.get("step") is None:
+            case event if event in ("warning", "saved") or entry.get("step") is None:
                 self._add_warning(entry)
             case _:
                 self._add_finding(entry)

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 import torch
 from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
 from byzccl import _C
 from byzccl._base.interrupts import tolerating_errors
@@ -99,8 +100,12 @@ class ModelReplicas(ReplicaComparison, Listener):
                 weakref.finalize(optimizer, weakref.finalize(self, hook.remove).detach)
                 if not all(are_own):
                     self._note_origins(self._stand_ins())
+                    self._note_alike(optimizer)
             if (optimizer.state or has_loaded) and (any(are_own) or self._has_stand_in(optimizer)):
                 self._note_state(optimizer)
+
+    def _note_alike(self, optimizer: Optimizer) -> None:
+        """Runs before the first update of an optimizer that has other tensors than the model's."""
 
     def _has_stand_in(self, optimizer: Optimizer) -> bool:
         ids = set(map(id, self._stand_ins().values()))
@@ -150,6 +155,9 @@ class ReplicaGuard(ModelReplicas):
         self._communicator, self._has_masters = communicator, has_masters
         self._repair: Repair | None = None
         self._own_state: set[tuple[str, str]] = set()
+        self._scales = _C.BufferScales()
+        self._alike = WeakIdKeyDictionary()
+        """Its keys are the stand-ins that began with the values of this model's parameters."""
         self._skipped, self._last_skipped = 0, -1
         """A checksum of the steps in which this rank had run out of data, and the last of them."""
         self._has_seen_join = self._has_joined = False
@@ -185,6 +193,13 @@ class ReplicaGuard(ModelReplicas):
                 found[f"master weights {seen[values.shape]} {list(values.shape)}"] = each
         return found
 
+    def _note_alike(self, optimizer: Optimizer) -> None:
+        own, parameters = set(map(id, parameters_of(optimizer))), self._model().parameters
+        if stepped := [each for each in self._stand_ins().values() if id(each) in own]:
+            reduced = _readable((k, x) for k, x in parameters.items() if k in self._reduced)
+            for index in _C.find_alike(stepped, [*reduced.values()]):
+                self._alike[stepped[index]] = None
+
     def _held(self, monitor: Monitor) -> dict[str, Held]:
         """A rank that has run out of data keeps older values until the end of the Join."""
         if self._has_joined:
@@ -199,7 +214,9 @@ class ReplicaGuard(ModelReplicas):
             if x.label and name in self._reduced and id(x.parameter) not in stepped
         )
         keys, values = list(stand_ins), _readable(stand_ins.items())
-        for index in (masters := _C.find_master_weights([*values.values()], [*idle.values()])):
+        are_alike = [each in self._alike for each in stand_ins.values()]
+        masters = _C.find_master_weights([*values.values()], [*idle.values()], are_alike)
+        for index in masters:
             each, name = stand_ins[key := keys[index]], f"{index} of the master weights"
             state = self._state(key, each, optimizers)
             held[key] = Held(name, each, f"part {self._part}", True, state, is_master=True)
@@ -212,7 +229,7 @@ class ReplicaGuard(ModelReplicas):
         return list(_readable((name, x) for name, x in saved if name not in own).items())
 
     def _ruined(self, monitor: Monitor) -> str:
-        return _C.find_ruined_statistic(self._buffers()) if monitor.settings.enforces else ""
+        return self._scales.inspect(self._buffers()) if monitor.settings.enforces else ""
 
     def _progress(self) -> tuple[int, int | None]:
         return self._skipped, self._agreements if self._has_seen_join else None
@@ -242,9 +259,11 @@ class ReplicaGuard(ModelReplicas):
         is_odd = any(groups[0] == [communicator.rank] for _, groups, _ in out.findings)
         self._agreements += not is_odd and not out.own_state
         self._checked, self._repair = step, None
+        if not out.repairs:
+            self._scales.accept()
         for donors, wanted in out.repairs if monitor.settings.enforces else ():
             if donors[0] % communicator._options.parts == self._part:
-                self._repair = Repair(communicator, out.nonce, donors, dict(wanted))
+                self._repair = Repair(communicator, out.nonce, donors, dict(wanted), self._scales)
 
     def repair(self, monitor: Monitor, step: int, has_met: bool) -> None:
         if (

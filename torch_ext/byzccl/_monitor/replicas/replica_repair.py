@@ -26,10 +26,15 @@ _TRIES = 3
 
 class Repair:
     def __init__(
-        self, job: Communicator, nonce: str, donors: list[int], wanted: Mapping[int, list[str]]
+        self,
+        job: Communicator,
+        nonce: str,
+        donors: list[int],
+        wanted: Mapping[int, list[str]],
+        scales: _C.BufferScales,
     ) -> None:
         """Each rank in `wanted` is to get those parameters, as most of the `donors` hold them."""
-        self._job = job
+        self._job, self._scales = job, scales
         self._plan = _C.RepairPlan(nonce, donors, wanted)
         self._is_damaged = job.rank in wanted
         self._store = timed(job.store)
@@ -82,4 +87,4 @@ class Repair:
 
         self._plan.also = list(also)
         with stack:
-            _C.repair(job._open(), job.store, self._plan, own, buffers, connect)
+            _C.repair(job._open(), job.store, self._plan, own, buffers, self._scales, connect)

@@ -21,6 +21,7 @@ from byzccl._messages import say
 from byzccl._monitor.findings import Finding
 from byzccl._monitor.monitor import Inspection, Monitor
 from byzccl._monitor.replicas.checksums import values_of
+from byzccl._monitor.sources.model_copies import ModelCopies
 from byzccl._monitor.weak_values import WeakValues
 from byzccl._torch import pytree
 from byzccl._torch.modules import saved_tensors
@@ -41,9 +42,12 @@ class _Saved(NamedTuple):
     """The id() of its model, because the tensors of two models may have the same name."""
     state_of: int | None = None
     """The id() of the tensor for which an optimizer keeps it."""
+    is_of_copy: bool = False
 
 
-def _saved_by(monitor: Monitor, roots: list[torch.nn.Module]) -> list[_Saved]:
+def _saved_by(
+    monitor: Monitor, roots: list[torch.nn.Module], copies: list[torch.nn.Module]
+) -> list[_Saved]:
     """Each parameter precedes its state."""
     found: dict[int, _Saved] = {}
     for root in roots:
@@ -62,6 +66,12 @@ def _saved_by(monitor: Monitor, roots: list[torch.nn.Module]) -> list[_Saved]:
         for where, leaf in _state_tensors(shared):
             is_parameter = isinstance(leaf, torch.nn.Parameter)
             found.setdefault(id(leaf), _Saved(where, leaf, False, is_parameter, id(optimizer)))
+    for copy in copies:
+        for name, each in copy.named_parameters():
+            saved = _Saved(
+                f"{name} of a copy of the model", each, False, True, id(copy), None, True
+            )
+            found.setdefault(id(each), saved)
     return list(found.values())
 
 
@@ -115,15 +125,19 @@ class FiniteValues(Inspection):
 
     def __init__(self) -> None:
         self._core = _C.FiniteValues()
+        self._copies = ModelCopies()
+        self.was_copied = False
+        """Whether the program has copied or pickled the model since the last check."""
         self._weights: dict[int, list[_Weight]] = {}
         """Those of the last search, by the id() of their model."""
         self._endings: dict[int, weakref.finalize[Any, Any]] = {}
         self._last_error: str | None = None
         """Why a reading for last_search() has failed."""
 
-    def _model(self, monitor: Monitor) -> _C.SavedModel:
+    def _model(self, monitor: Monitor, seeks_copies: bool) -> _C.SavedModel:
         roots = monitor.modules()
-        saved = _saved_by(monitor, roots)
+        self._copies.look(roots, seeks_copies)
+        saved = _saved_by(monitor, roots, self._copies.all())
         values = [_floats_of(each.tensor) for each in saved]
         unread = (each.tensor for each, own in zip(saved, values, strict=True) if own is None)
         if roots:
@@ -188,9 +202,9 @@ class FiniteValues(Inspection):
             model = _C.SavedModel(saved, [each.values() for each in weights])
             self._core.read_freed(monitor.core, model)
 
-    def search(self, monitor: Monitor) -> _C.Damage | None:
+    def search(self, monitor: Monitor, seeks_copies: bool = False) -> _C.Damage | None:
         """Returns the damage that this rank can tell without the others."""
-        return self._core.search(monitor.core, self._model(monitor))
+        return self._core.search(monitor.core, self._model(monitor, seeks_copies))
 
     def last_search(self, monitor: Monitor) -> _C.Damage | None:
         """Like search(), but a program may have freed its model before the job closes.
@@ -209,7 +223,8 @@ class FiniteValues(Inspection):
         return damage
 
     def report(self, monitor: Monitor, step: int) -> Any:
-        return self._core.report(monitor.core, self._model(monitor))
+        was_copied, self.was_copied = self.was_copied, False
+        return self._core.report(monitor.core, self._model(monitor, was_copied))
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
         return self._core.merge(dict(reports))

@@ -21,20 +21,16 @@ class LostUpdates(Inspection):
 
     name = "lost updates"
 
-    def __init__(
-        self, ends: UpdateEnds | None = None, is_non_finite: Callable[[], bool] = bool
-    ) -> None:
+    def __init__(self, ends: UpdateEnds, is_non_finite: Callable[[], bool] = bool) -> None:
         """`is_non_finite` returns whether results may have NaN although no reduction has failed."""
         self.own_run: Callable[[], int] = int
         """Returns the updates in a row that this rank has lost after the reduction."""
         self._ends, self._is_non_finite = ends, is_non_finite
         self._core = _C.LostUpdates()
-        if ends is not None:
-            ends.note_end = self._core.note_end
+        ends.note_end = self._core.note_end
 
     def before_step(self, monitor: Monitor) -> tuple[()]:
-        if self._ends is not None:
-            self._ends.before_step(looks_for_skips=self._core.was_non_finite())
+        self._ends.before_step(looks_for_skips=self._core.was_non_finite())
         return ()
 
     def after_step(self, monitor: Monitor, step: Step) -> list[Finding]:
@@ -47,10 +43,6 @@ class LostUpdates(Inspection):
             monitor.optimizers.reductions_per_update,
         )
 
-    def give_up(self, step: int, first: int, count: int) -> list[Finding]:
-        """Lets no step after `first` be clean, until a checkpoint is loaded."""
-        return self._core.give_up(step, first, count)
-
     def report(self, monitor: Monitor, step: int) -> Any:
         return self._core.report()
 
@@ -62,5 +54,4 @@ class LostUpdates(Inspection):
 
     def after_load(self) -> None:
         self._core.after_load()
-        if self._ends is not None:
-            self._ends.clear()
+        self._ends.clear()

@@ -4,9 +4,7 @@
 from __future__ import annotations
 
 import os
-import sys
 import threading
-import traceback
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -24,9 +22,6 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.tensors import is_capturing
 from byzccl.errors import Error
 
-_LOADER = "torch.distributed.checkpoint.state_dict_loader"
-"""Its load() overwrites the tensors of a state dict, which it or the program has read before."""
-
 
 class _Hook:
     """A pre-hook of state_dict(), for a module or an optimizer."""
@@ -36,7 +31,8 @@ class _Hook:
 
     def __reduce__(self) -> tuple[object, tuple[object, ...]]:
         if self._is_root and (saves := self._saves()) is not None:
-            saves.inspect(is_model=True)  # torch.save(model) does not call state_dict().
+            saves.values.was_copied = True
+            saves.inspect()  # torch.save(model) does not call state_dict().
         # A copy gets a hook that takes the same arguments, does nothing, and loads without byzccl.
         return partial, (slice,)
 
@@ -44,13 +40,7 @@ class _Hook:
         # A part of the model has a prefix unless it is saved alone. Only tracers keep variables.
         is_save = (self._is_root or not prefix) and not keep_vars
         if is_save and (saves := self._saves()) is not None:
-            saves.inspect(is_model=isinstance(owner, torch.nn.Module))
-
-
-def _is_loading() -> bool:
-    return any(
-        frame.f_globals.get("__name__") == _LOADER for frame, _ in traceback.walk_stack(None)
-    )
+            saves.inspect()
 
 
 class Saves(Source):
@@ -66,7 +56,7 @@ class Saves(Source):
         next_step: Callable[[], int] | None = None,
     ) -> None:
         """Without `next_step`, a save follows the last step that the monitor has got."""
-        self._monitor, self._values, self._unverified = weakref.ref(monitor), values, unverified
+        self._monitor, self.values, self._unverified = weakref.ref(monitor), values, unverified
         self._next_step = next_step
         self.take_in: Callable[[], None] = lambda: None
         """Gives the monitor the steps that it gets on all ranks before the next one."""
@@ -107,39 +97,37 @@ class Saves(Source):
                 self._hooked.add(module)
 
     def before_save(self, monitor: Monitor) -> None:
-        self.wrong_step = self.inspect(is_model=False, is_own=True)
+        self.wrong_step = self.inspect(is_own=True)
 
-    def inspect(self, is_model: bool, is_own: bool = False) -> int | None:
+    def inspect(self, is_own: bool = False, is_certain: bool = False) -> int | None:
         """Raises FaultyDeviceError if `on_fault` keeps the model from being saved.
 
         `is_own` for byzccl's state, which is read between steps, and has waited for the device.
+        `is_certain` if the program has said that it saves.
         """
         if torch.compiler.is_compiling() or is_in_backward() or is_capturing():
             return None
         monitor = self._monitor()
-        if monitor is None or not self._has_run or os.getpid() != self._process or _is_loading():
+        if monitor is None or not self._has_run or os.getpid() != self._process:
             return None
         if is_own and threading.get_ident() == self._thread:
             self.take_in()
         step = self._steps if self._next_step is None else self._next_step()
         update = monitor.optimizers.updates_before(step) or step
-        search = partial(self._search, monitor)
+        search = partial(self._search, monitor, is_certain)
 
         def reports(may_wait: bool) -> Sequence[tuple[int, _C.Report]]:
             with suppress(Error):  # The next step raises it.
                 return self.untaken(may_wait or is_own)
             return ()
 
-        may_be_load = _LOADER in sys.modules
-        return self._core.before_save(
-            monitor.core, is_model, step, update, may_be_load, search, reports
-        )
+        return self._core.before_save(monitor.core, step, update, is_certain, search, reports)
 
-    def _search(self, monitor: Monitor) -> _C.Damage | None:
+    def _search(self, monitor: Monitor, is_certain: bool) -> _C.Damage | None:
         """The verifier observes only the thread that trains, which another one must not pause."""
         try:
             with self._unverified() if threading.get_ident() == self._thread else nullcontext():
-                return self._values.search(monitor)
+                return self.values.search(monitor, seeks_copies=is_certain)
         except Exception as error:  # A lack of memory, say, must not cost the checkpoint.
             if is_interrupt(error):
                 raise

@@ -69,6 +69,11 @@ class ModelCheck(Source):
         monitor.core.stop_if_damaged()
         return is_sound
 
+    def meet(self, monitor: Monitor, step: int, text: str, timeout: Timeout) -> str:
+        """Waits for all ranks, and returns the greatest of their texts."""
+        limit = in_milliseconds(TIMEOUT if timeout is None else timeout)
+        return self.meetings.core(monitor).meet(monitor, self, step, text, limit)
+
     @contextmanager
     def out_of_turn(self, monitor: Monitor, is_final: bool) -> Iterator[None]:
         with ExitStack() as stack:

@@ -222,9 +222,10 @@ class OtherGroups(Source, Listener):
             collective = x.step, x.operator, x.reason + remark, is_contained, wrong.stops
         damaged = [name for name, x in record.damage.items() if x.is_damage and name != self.name]
         damaged += [DEVICES] * any(x.is_damage for k, x in record.standing.items() if k != NO_RANK)
+        failing = record.failing(only_with_proof=True)
         text = json.dumps(_Post(
             self._run, self._ranks[0], monitor.settings.verify_every, self._checks,
-            record.own_clean, [name for name in record.failing() if name != self.name], verdicts,
+            record.own_clean, [name for name in failing if name != self.name], verdicts,
             collective, self._stops_after, record.not_covered(self.name),
             list(self._messages.shared), damaged,
         ))  # fmt: skip

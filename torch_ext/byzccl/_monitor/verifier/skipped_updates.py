@@ -40,7 +40,7 @@ class SkippedUpdates(Listener):
     ) -> None:
         """`warn` gets the length of a long run, and is called again with True one update later.
 
-        `after_skip` gets each length, and whether too many updates are lost by then.
+        `after_skip` gets each length, and whether the run has just become too long for a scaler.
         """
         self._is_verified, self._warn, self._after_skip = is_verified, warn, after_skip
         self._runs = WeakKeyDictionary[Optimizer, _Run]()
@@ -66,4 +66,4 @@ class SkippedUpdates(Listener):
                 self._warn(run.limit, run.length > run.limit)
             if run.length > run.limit:
                 run.limit *= 10
-            self._after_skip(run.length, run.length >= run.most_lost)
+            self._after_skip(run.length, run.length == run.most_lost)

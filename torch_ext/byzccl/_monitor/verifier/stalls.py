@@ -90,9 +90,8 @@ class ObservedStalls(Stalls):
             lambda key: _have_all_looked(monitor, key),
         )
 
-    def look_now(self, monitor: Monitor, step: int) -> list[Finding]:
-        """Only warns, because no check can follow while a GradScaler skips the updates."""
-        return self._core.look_now(monitor.core, step, lambda: self._search(monitor))
+    def look_now(self, monitor: Monitor, step: int, is_final: bool) -> list[Finding]:
+        return self._core.look_now(monitor.core, step, lambda: self._search(monitor), is_final)
 
     def _is_stalled(self) -> bool:
         counts = self._gradients.counts()

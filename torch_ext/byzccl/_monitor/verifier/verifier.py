@@ -34,10 +34,10 @@ from byzccl._monitor.findings import NotCovered, Notice
 from byzccl._monitor.model import WeakModel
 from byzccl._monitor.monitor import Monitor, Step
 from byzccl._monitor.nesting import Nesting
+from byzccl._monitor.saving import Saving
 from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.kept_sums import KeptSums
-from byzccl._monitor.sources.lost_updates import LostUpdates
 from byzccl._monitor.sources.saves import Saves
 from byzccl._monitor.verifier.checks import Checks
 from byzccl._monitor.verifier.machines import Machines
@@ -129,7 +129,7 @@ def verify(
     return verifier
 
 
-class Verifier:
+class Verifier(Saving):
     """The result of byzccl.verify(). It works until close(), the end of a `with`, or the exit."""
 
     def __init__(
@@ -139,18 +139,18 @@ class Verifier:
         self._monitor = Monitor(_alone(), settings._replace(log=path))
         self._source = checks = Checks(self._monitor, max_bytes)
         self._replicas = ObservedReplicas()
-        values, self._lost_updates = FiniteValues(), LostUpdates()
+        values = FiniteValues()
         self._stalls = ObservedStalls(values)
         self._failures = RepeatedFailures(is_ready=False)
-        inspections = KeptSums(), values, self._lost_updates, KnownFaults(), self._replicas
+        inspections = KeptSums(), values, KnownFaults(), self._replicas
         meetings = Meetings(lambda: checks.absent)
         meetings.pause = checks.core.pause
         self._nesting, self._is_action_due = Nesting(), False
         self._model_check = ModelCheck(values, meetings, self._nesting)
         self._model_check.checks, this = checks, weakref.proxy(self)
         self._model_check.knows_ranks = lambda: not this._are_ranks_due
-        saves = Saves(self._monitor, values, meetings.unverified)
-        for source in *inspections, checks, self._stalls, self._model_check, saves:
+        self._saves = Saves(self._monitor, values, meetings.unverified)
+        for source in *inspections, checks, self._stalls, self._model_check, self._saves:
             self._monitor.add(source)
         if settings.on_fault == "raise_if_damaged":
             self._monitor.add(self._failures)
@@ -350,14 +350,16 @@ class Verifier:
             self._open_log_early()
             self._monitor.reporter.tell(notice)
 
-    def _after_skip(self, count: int, are_too_many: bool) -> None:
+    def _after_skip(self, count: int, is_final: bool) -> None:
         """No step may end any more, so this cannot wait for a check."""
-        monitor, step, lost = self._monitor, self._step, self._lost_updates
-        if count == _SKIPS_BEFORE_LOOK:
-            monitor.take(self._stalls.name, self._stalls.look_now(monitor, step))
-        if are_too_many:
-            monitor.take(lost.name, lost.give_up(step, step, count))
+        monitor, stalls = self._monitor, self._stalls
+        if count == _SKIPS_BEFORE_LOOK or is_final:
+            monitor.take(stalls.name, stalls.look_now(monitor, self._step, is_final))
+        if is_final:
             self._act()
+
+    def _position(self) -> tuple[Monitor, int]:
+        return self._monitor, self._step
 
     def _act(self) -> None:
         self._monitor.act()

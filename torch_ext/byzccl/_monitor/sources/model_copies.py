@@ -1,0 +1,49 @@
+# SPDX-License-Identifier: MIT
+"""Finds the copies of a model, such as a moving average, which a checkpoint may hold too.
+
+A copy is often older than the monitor, so no hook can have seen it. Only the collector knows it.
+"""
+
+from __future__ import annotations
+
+import gc
+import weakref
+
+import torch
+
+from byzccl._base.interrupts import tolerating_errors
+from byzccl._torch.tensors import without_torch_function
+
+
+def _unwrapped(module: torch.nn.Module) -> torch.nn.Module:
+    while len(children := list(module.children())) == 1 and not [*module.parameters(False)]:
+        module = children[0]
+    return module
+
+
+def _layout(module: torch.nn.Module) -> list[tuple[str, torch.Size]]:
+    with tolerating_errors(), without_torch_function():  # Another thread may be building it.
+        return [(name, each.shape) for name, each in module.named_parameters()]
+    return []
+
+
+class ModelCopies:
+    """A copy has the model's class, and parameters with the same names and shapes."""
+
+    def __init__(self) -> None:
+        self._found = weakref.WeakValueDictionary[int, torch.nn.Module]()
+        self._looks = 0
+
+    def all(self) -> list[torch.nn.Module]:
+        return list(self._found.values())
+
+    def look(self, roots: list[torch.nn.Module], is_due: bool) -> None:
+        """It reads all objects of the process, so otherwise only in the 1st, 2nd, 4th, ... call."""
+        self._looks += bool(roots)
+        for model in map(_unwrapped, roots if is_due or self._looks.bit_count() == 1 else ()):
+            # FSDP2 gives each module a subclass of its own.
+            kind = next(x for x in type(model).__mro__ if not x.__name__.startswith("FSDP"))
+            kinds, layout = [kind, *kind.__subclasses__()], _layout(model)
+            for each in gc.get_referrers(*kinds) if layout else ():
+                if type(each) in kinds and each is not model and _layout(each) == layout:
+                    self._found[id(each)] = each
