@@ -68,9 +68,9 @@ def _robustify(model: object, rule: RuleLike | None, **options: Any) -> ddp.Robu
             return fsdp.robustify(module, rule, **options)
     has_recipe = rule is None or options.get("against")
     if modules and has_recipe and _is_only_process() and not _is_parallel(model):
-        from byzccl.fsdp._robust import alone
+        from byzccl.fsdp._alone import alone
 
-        return alone(setting.arguments_of(rule, DdpKeywords, options))
+        return alone(modules[0], setting.arguments_of(rule, DdpKeywords, options))
     return ddp.robustify(model, rule, **options)
 
 

@@ -23,7 +23,7 @@ struct VerifierOptions {
   /// The first step and each multiple of this number are verified.
   std::int64_t every = 100;
   /// The limit for the tensors that verification allocates at one time, from 4 KiB to 1 GiB. A
-  /// larger operator is verified in part. Each lack of memory halves the limit for ten checks.
+  /// larger operator is verified in pieces. Each lack of memory halves the limit for ten checks.
   std::int64_t max_bytes = std::int64_t{512} << 20;
   /// A folder for the operands of the first failed operators, or empty. With a folder, a CUDA
   /// device that has had an error is awaited after each verified operator until three are saved.
@@ -37,8 +37,7 @@ struct VerifierOptions {
   /// thread, and gets them a few steps later. It must be the same on all ranks.
   int most_waiting_ranks = 64;
   /// Whether the job has checks without having asked for them. They then end on all ranks as soon
-  /// as one breaks, lacks memory or is missed, and each verdict needs proof. It must be the same on
-  /// all ranks.
+  /// as one breaks or is missed, and each verdict needs proof. It must be the same on all ranks.
   bool is_default = false;
 };
 
@@ -52,14 +51,15 @@ struct VerifiedOperators {
   Calls skipped;       ///< An error or a lack of memory has prevented the check.
   Calls failed;        ///< A result was wrong.
   Calls unrepeatable;  ///< A deterministic kernel differed from itself, but only within rounding.
-  std::int64_t in_part = 0;      ///< the verified calls that were replaced by a smaller call
+  std::int64_t in_part = 0;      ///< the verified calls whose results were not all compared
   std::int64_t in_backward = 0;  ///< the verified calls of backward passes
-  /// The sizes of the operands of the verified calls, and of the unknown and skipped ones.
+  /// The sizes of the operands, as far as their results were compared, and of all others.
   double verified_bytes = 0, other_bytes = 0;
   /// For each operator in `failed` or `unrepeatable`, its operands and the size of an error.
   std::map<std::string, std::string> evidence;
-  std::string skip_reason;  ///< of the last call in `skipped`
-  Calls unseen = {};        ///< the work that has bypassed the dispatcher, by its kind
+  std::string skip_reason;     ///< of the last call in `skipped`
+  Calls unseen = {};           ///< the work that has bypassed the dispatcher, by its kind
+  double unsampled_bytes = 0;  ///< the part of `other_bytes` from the calls `in_part`
 };
 
 /// A verdict on one rank. It is the same on all ranks.

@@ -143,7 +143,7 @@ def test_flash_attn_causes_no_alarm_and_a_stuck_unit_is_found_in_each_output(fla
         flash.stuck, flash.calls, operands = None, 0, flash.operands(layout, has_gaps)
         verified = flash.verify(operands, limit)
         assert (verified.verified, verified.evidence) == ({flash.name: 1}, {}), verified
-        assert verified.in_part == (limit == small or (has_gaps and "dq" in operands))
+        assert verified.share == 1 or ("dq" in operands and (has_gaps or limit == small))
         if layout == "packed" and "dq" in operands:  # Only the first call has written to it.
             assert operands["dk"][-1].eq(1e6).all()
         for output in flash.outputs:
@@ -151,13 +151,17 @@ def test_flash_attn_causes_no_alarm_and_a_stuck_unit_is_found_in_each_output(fla
             assert flash.verify(operands, limit).failed == {flash.name: 1}, output
 
 
-def test_flash_attn_runs_once_if_it_is_random_or_writes_more_or_less(flash):
+def test_flash_attn_runs_once_if_it_writes_more_or_less(flash):
     tensors = "k_new out_ seqused_q seqused_k sequed_q scheduler_metadata"
-    irregular = {"dropout_p": 0.1} | dict.fromkeys(tensors.split(), torch.ones(2))
+    irregular = dict.fromkeys(tensors.split(), torch.ones(2))
     for name in irregular.keys() & flash.arguments:
         flash.calls = 0
         verified = flash.verify(flash.operands(flash.layouts()[0]) | {name: irregular[name]})
         assert (verified.unknown[flash.name], flash.calls) == (1, 1)
+    if "dropout_p" in flash.arguments:  # Its mask depends on the position, so no rows are rotated.
+        flash.calls = 0
+        verified = flash.verify(flash.operands(flash.layouts()[0]) | {"dropout_p": 0.1})
+        assert (verified.verified, verified.evidence, flash.calls) == ({flash.name: 1}, {}, 2)
 
 
 @pytest.fixture

@@ -82,17 +82,23 @@ def assert_one_end(job, said, rank):
 @pytest.mark.fresh_ranks
 @pytest.mark.filterwarnings("ignore:Warning only once")
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
+@pytest.mark.parametrize("error", [RuntimeError, torch.OutOfMemoryError])
 @on_ranks(3, limit=LIMIT)
-def test_a_repetition_that_fails_ends_the_checks(rank, wrapper):
+def test_a_repetition_that_fails_ends_the_checks_unless_it_lacks_memory(rank, wrapper, error):
     expected = state_of(Job(wrapper, verify_every=0).train(103, torch.erf).model)
     said, job = listen(), Job(wrapper)
-    library = failing_repetition(torch.OutOfMemoryError("injected")) if rank == 1 else None
+    library = failing_repetition(error("injected")) if rank == 1 else None
     job.train(1, torch.erf)
     del library
     job.train(102, torch.erf)
-    assert state_of(job.model) == expected and job.robust.metrics()[CLEAN] == -1
+    assert state_of(job.model) == expected
+    if error is torch.OutOfMemoryError:
+        assert (job.robust.metrics()[CLEAN], said) == (100, [])
+        assert job.robust.verified().skipped == ({"aten::erf": 1} if rank == 1 else {})
+        return
+    assert job.robust.metrics()[CLEAN] == -1
     assert_one_end(job, said, rank)
-    assert all("on rank 1, the check of aten::erf has lacked memory" in line for line in said)
+    assert all("on rank 1, the check of aten::erf has failed" in line for line in said)
 
 
 @on_ranks(3, limit=LIMIT)

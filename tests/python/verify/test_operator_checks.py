@@ -112,8 +112,8 @@ def test_healthy_training_keeps_its_bits(options, max_bytes):
     model, train = training(**options)
     verified = verify_once(train, max_bytes)
     assert state_of(model) == expected
-    assert verified.evidence == {} and verified.share > 0.7 and verified.in_backward > 40
-    assert verified.in_part > 10 if max_bytes == 8192 else verified.skipped == {}
+    assert verified.evidence == {} and verified.in_backward > 40
+    assert verified.share > 0.7 and (max_bytes == 8192 or verified.skipped == {})
 
 
 LARGE = {
@@ -140,7 +140,96 @@ def test_a_large_operator_is_verified_in_part_within_the_limit(operator):
     assert 0 < peak(lambda: verify_once(work, limit)) - peak(work) <= limit + measurements
     with DefectiveKernels(1, operator):
         verified = verify_once(work, limit)
-    assert verified.in_part == 1 and list(verified.failed) == [f"aten::{operator}"]
+    assert list(verified.failed) == [f"aten::{operator}"]
+    assert (verified.in_part, verified.share) == ((1, 1 / 8) if operator[-1] == "_" else (0, 1))
+
+
+@pytest.mark.parametrize("operator", ["mm", "gelu", "native_layer_norm"])
+def test_one_wrong_result_of_a_large_operator_is_found_wherever_it_is(operator):
+    x = torch.randn(256, 256)
+    for seed in range(10):
+        with DefectiveKernels(1, operator, seed=seed, max_strikes=1):
+            assert verify_once(lambda: LARGE[operator](x), 1 << 16).failed
+
+
+def test_a_large_grouped_product_and_its_gradients_are_compared_in_pieces():
+    def work():
+        F.grouped_mm(a, b.mT, offs=ends).backward(torch.randn(256, 256, dtype=torch.bfloat16))
+
+    a, b = (torch.randn(*x, 256, 64).bfloat16().requires_grad_() for x in ((), (3,)))
+    ends = torch.tensor([96, 96, 224], dtype=torch.int32)
+    verified = verify_once(work, 1 << 17)
+    assert (verified.share, verified.evidence, verified.skipped) == (1, {}, {})
+    a.grad = b.grad = None
+    with DefectiveKernels(1, "_grouped_mm", max_strikes=1):
+        assert verify_once(work, 1 << 17).failed == {"aten::_grouped_mm": 1}
+
+
+def test_a_product_with_one_large_factor_is_compared_along_either_axis():
+    a, b = torch.randn(8, 512), torch.randn(512, 64)
+    verified = verify_once(lambda: [a @ b for _ in range(50)], 1 << 16)
+    assert (verified.share, verified.skipped, verified.evidence) == (1, {}, {})
+
+
+@pytest.mark.parametrize("operator", OPTIMIZERS)
+def test_later_checks_compare_other_parts_of_the_real_update(operator):
+    def checks(count):
+        for step in range(count):
+            core.begin_step(step)
+            optimizer.step()
+            core.end_step(True)
+        return byzccl.Verified(**core.operators())
+
+    parameters = [torch.randn(size) for size in (1001, 30_001, 7, 2000)]
+    for each in parameters:
+        each.grad = torch.randn_like(each)
+    optimizer = torch.optim.AdamW(parameters, **OPTIMIZERS[operator])
+    core = _C.Verifier(1, 1 << 16, "")
+    verified = checks(30)
+    assert verified.evidence == {} and 0.03 < verified.share < 0.5
+    name = operator.partition(".")
+    op = getattr(getattr(torch.ops.aten, name[0]), name[2] or "default")
+    kernel = torch.library.get_kernel(op, "CPU")
+
+    def skips_the_end(keys, tensors, *others, **options):
+        last = [each[-1].clone() for each in tensors]
+        kernel.call_boxed(keys, tensors, *others, **options)
+        if len(tensors) == len(parameters) and len(tensors[1]) == 30_001:
+            tensors[1][-1] = last[1]
+
+    with torch.library._scoped_library("aten", "IMPL") as library:
+        library.impl(operator, skips_the_end, "CPU", with_keyset=True)
+        core = _C.Verifier(1, 1 << 16, "")
+        assert list(checks(30).failed) == [f"aten::{name[0]}"]
+
+
+LAYERS = {
+    "mkldnn_rnn_layer": lambda: torch.nn.LSTM(16, 16, 2, bidirectional=True, dropout=0.1),
+    "mkldnn_rnn_layer_backward": lambda: torch.nn.LSTM(16, 16, bias=False),
+    "tanh_backward": lambda: torch.nn.GRU(16, 16),
+    "embedding_dense_backward": lambda: torch.nn.Identity(),
+    "bernoulli_.float": lambda: torch.nn.Dropout(0.3),
+    "native_dropout": lambda: lambda x: torch.native_dropout(x, 0.3, True),
+}
+
+
+@pytest.mark.parametrize("operator", LAYERS)
+def test_recurrent_layers_embeddings_and_dropout_are_verified_and_keep_their_bits(operator):
+    def work():
+        torch.manual_seed(0)
+        words, layer = torch.nn.Embedding(50, 16), LAYERS[operator]()
+        layer(words(torch.randint(50, (9, 8))))[0].square().sum().backward()
+        results.append(torch.cat([words.weight.grad.flatten(), torch.rand(4)]))
+
+    results, name = [], f"aten::{operator.partition('.')[0]}"
+    work()
+    verified = verify_once(work)
+    assert torch.equal(*results) and (verified.evidence, verified.skipped) == ({}, {})
+    assert name in verified.verified
+    for seed in range(4):  # A flipped sign leaves the zeros of a mask as they are.
+        with DefectiveKernels(1, operator, seed=seed):
+            results.append(name in verify_once(work).failed)
+    assert any(results[3::2])
 
 
 def test_a_lack_of_memory_lowers_the_limit_for_ten_checks():
@@ -158,7 +247,7 @@ def test_a_lack_of_memory_lowers_the_limit_for_ten_checks():
             x.neg()
             core.end_step(True)
     assert refused == [0, 1, 2, 3, 14]
-    assert core.operators()["in_part"] == 10
+    assert core.operators()["verified"] == {"aten::neg": 10}
 
 
 def test_operands_that_overlap_or_stay_unwritten_cause_no_alarm():

@@ -53,8 +53,11 @@ def may_break_graph() -> bool:
     """While a graph is traced, returns False if a break would be an error, as with `fullgraph`."""
     from torch._dynamo.symbolic_convert import InstructionTranslator
 
-    tracer = InstructionTranslator.current_tx()
-    return not (getattr(tracer, "one_graph", 0) or getattr(tracer, "error_on_graph_break", 0))
+    try:
+        tracer = InstructionTranslator.current_tx()
+    except AttributeError:  # torch.export traces without Dynamo.
+        return False
+    return tracer is not None and not (getattr(tracer, "one_graph", 0) or getattr(tracer, "error_on_graph_break", 0))
 
 
 def is_in_compiled_call() -> bool:

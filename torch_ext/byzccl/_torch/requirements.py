@@ -1,12 +1,27 @@
 # SPDX-License-Identifier: MIT
 """The error for a version of torch or of a framework that lacks a private name."""
 
-import sys
 from contextlib import suppress
+from importlib import metadata
 from operator import attrgetter
 from pkgutil import resolve_name
 
+from torch.torch_version import TorchVersion
+
 from byzccl.errors import InvalidArgument
+
+OLDEST = {
+    "torch": "2.11.0",
+    "lightning": "2.6.6",
+    "accelerate": "1.15.0",
+    "transformers": "5.17.0",
+    "deepspeed": "0.20.4",
+    "megatron-core": "0.16.1",
+    "torchft": "0.2.0",
+    "torchtitan": "0.2.2",
+    "flwr": "1.47.0",
+}
+"""The oldest version of each package that is tested."""
 
 
 class UnsupportedVersion(InvalidArgument, ImportError):
@@ -19,13 +34,26 @@ def require(owner: object, names: str, package: str = "torch") -> None:
     White space separates the names. Each is a path of attributes from `owner`, or "module:path".
     """
     if missing := [name for name in names.split() if not _exists(owner, name)]:
-        version = getattr(sys.modules.get(package), "__version__", None)
-        installed = f"{package} {version}" if version else f"this version of {package}"
-        raise UnsupportedVersion(
-            f"byzccl does not support {installed}, because "
-            f"{getattr(owner, '__name__', type(owner).__name__)} lacks {', '.join(missing)}. "
-            f"Upgrade byzccl, or install a version of {package} that its manual names"
+        name = getattr(owner, "__name__", type(owner).__name__)
+        raise unsupported_version(package, f"{name} lacks {', '.join(missing)}")
+
+
+def unsupported_version(package: str, lack: str) -> UnsupportedVersion:
+    """Returns the error, which says whether that package or byzccl is too old."""
+    try:
+        installed = metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return UnsupportedVersion(f"byzccl does not support this {package}, because {lack}")
+    oldest = OLDEST.get(package, "0")
+    if TorchVersion(installed) < oldest:
+        return UnsupportedVersion(
+            f"{package} {installed} is too old for byzccl, because {lack}. Upgrade it to {oldest} "
+            "or later"
         )
+    return UnsupportedVersion(
+        f"byzccl does not support {package} {installed}, because {lack}. Upgrade byzccl, or "
+        f"install a version of {package} that its manual names"
+    )
 
 
 def _exists(owner: object, name: str) -> bool:

@@ -9,10 +9,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import HashStore
 
 from byzccl import _C
-from byzccl._base.machine import this_machine
 from byzccl._collectives.communicator import Communicator
 from byzccl._collectives.voters import MeshCommunicator, Voters, ranks
 from byzccl._monitor.model import WeakModel
@@ -179,13 +177,3 @@ def over_rows(rows: torch.Tensor, like: ParameterGroup, arguments: Mapping[str, 
     voters = ranks(communicator)
     setting.announce(chosen, voters)
     return Robust(selections, [communicator], voters)._configure(arguments)
-
-
-def alone(arguments: Mapping[str, Any]) -> Robust:
-    """Returns a Robust that has nothing to reduce. Frameworks wrap no model in a single process."""
-    rule, options, step = chosen = setting.choose(arguments, 1)
-    selections = Selections(rule, 1, 0, options, step)
-    machines = (this_machine(torch.device("cpu")),)
-    voters = Voters(0, True, lambda: (0,), machines, HashStore(), "rank")
-    setting.announce(chosen, voters)
-    return Robust(selections, [], voters)._configure(arguments)

@@ -282,6 +282,11 @@ class Selections:
         is_late = self._device.type != "cpu"
         self.tally.add(pending, measured, name, self._voter, begins_step, is_late)
 
+    def count_alone(self) -> None:
+        """Records a step of a single rank, which has nothing to reduce."""
+        if self.watched.count_selection():
+            self.tally.add_alone(self.parsed_rule)
+
     def select(
         self,
         name: str,

@@ -50,6 +50,8 @@ class _Steps:
         self._passes = self._selections.passes
         self._coverage = coverage.Coverage([model])
         self._warned = False
+        self._is_alone = meshes[0].ranks.numel() == 1 and meshes[0].replicas is None
+        """On one rank, FSDP copies the gradients, and calls no reduce-scatter."""
         groups = {group: mesh for mesh in meshes for group in mesh.groups}
         for group, mesh in groups.items():
             ours = self._reduction(mesh, group)
@@ -113,6 +115,8 @@ class _Steps:
         if self._robust._probes is not None:
             self._robust._probes.expect_forward()
         self._robust._begin_step()
+        if self._is_alone:
+            self._selections.count_alone()
         for isolation in self._isolations:
             isolation.begin_step()
         for narrowing in self._narrowings:

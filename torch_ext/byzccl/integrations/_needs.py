@@ -4,7 +4,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from byzccl._torch.requirements import UnsupportedVersion
+from byzccl._torch.requirements import unsupported_version
 
 
 @contextmanager
@@ -14,10 +14,7 @@ def needs(package: str) -> Iterator[None]:
         yield
     except ImportError as error:
         if not isinstance(error, ModuleNotFoundError):
-            raise UnsupportedVersion(
-                f"byzccl does not support this installation of {package} ({error}). Upgrade "
-                f"byzccl, or install a version of {package} that its manual names"
-            ) from error
+            raise unsupported_version(package, f"an import has failed ({error})") from error
         raise ImportError(
             f"this part of byzccl.integrations needs the package {package}: pip install {package} "
             f"({error})",

@@ -6,6 +6,8 @@
 #include <torch/csrc/Exceptions.h>
 
 #include <algorithm>
+#include <array>
+#include <byzccl/aggregate.hpp>
 #include <functional>
 #include <memory>
 #include <optional>
@@ -90,6 +92,13 @@ void add_selection(StepStatistics& statistics, Pending pending, std::optional<Pe
   UnreadReduction selection{std::move(pending), describe, begins_step};
   if (is_late) return statistics.add_unread(std::move(selection));
   statistics.add(selection.record_of(selection.pending.report()));
+}
+
+/// Records a step of a single voter, which reduces nothing. One number stands for its gradient.
+void add_alone(StepStatistics& statistics, const Rule& rule) {
+  const float one = 1;
+  statistics.add(
+      {.report = explain(std::array<const void*, 1>{&one}, 1, DType::kFloat32, rule), .own = {}});
 }
 
 std::shared_ptr<ReducerHook> attach_to(
@@ -278,6 +287,7 @@ void bind_reducer(py::module_& m) {
            py::arg("ranks"))
       .def("add", &add_selection, py::arg("pending"), py::arg("measured"), py::arg("module"),
            py::arg("voter"), py::arg("begins_step"), py::arg("is_late"), NoGil())
+      .def("add_alone", &add_alone, py::arg("rule"), NoGil())
       .def("follow_replays", &StepStatistics::follow_replays, py::arg("communicator"), NoGil())
       .def("late_error",
            [](const StepStatistics& statistics) { return object_of(statistics.late_error()); })

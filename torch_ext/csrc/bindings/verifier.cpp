@@ -138,7 +138,8 @@ py::dict verified_operators(const Verifier& verifier) {
                   "other_bytes"_a = all.other_bytes, "evidence"_a = all.evidence,
                   "collectives"_a = decoded_calls(collectives.verified),
                   "unverified_collectives"_a = decoded_calls(collectives.unverified),
-                  "skip_reason"_a = decoded(all.skip_reason), "unseen"_a = all.unseen);
+                  "skip_reason"_a = decoded(all.skip_reason), "unseen"_a = all.unseen,
+                  "unsampled_bytes"_a = all.unsampled_bytes);
 }
 
 }  // namespace

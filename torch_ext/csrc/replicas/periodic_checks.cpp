@@ -300,7 +300,7 @@ void PeriodicChecks::take_unseen(const Loop& loop, std::int64_t step, const Merg
       {"remedies", health::join(remedies, ". ")}};
   for (const std::string& kind : kinds) loop.monitor.take(kName, health::NotCovered{kind});
   health::Notice notice{"operators-not-covered", step, values};
-  if (is_default && has_seen_passes_) notice.level = health::Level::kInfo;
+  if (is_default && has_seen_passes_ && !lacks(kUnseenBytes)) notice.level = health::Level::kInfo;
   loop.monitor.take(kName, health::NotCovered{.notice = notice});
 }
 

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/verify/call.hpp"
 
+#include <ATen/Context.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/empty_like.h>
 #include <fcntl.h>
@@ -12,6 +13,7 @@
 #include <cerrno>
 #include <filesystem>
 #include <fstream>
+#include <mutex>
 #include <sstream>
 #include <system_error>
 #include <tuple>
@@ -58,6 +60,54 @@ c10::IValue storable(const c10::IValue& value) {
   if (x.unsafeGetTensorImpl()->is_wrapped_number()) return x.item();
   return x.storage().nbytes() > x.nbytes() ? x.clone() : x;  // A view would save all of its base.
 }
+
+at::Tensor state_of(at::Generator generator) {
+  const std::lock_guard lock(generator.mutex());
+  return generator.get_state();
+}
+
+/// Gives the generator the state of `other`, and returns a generator with its own.
+at::Generator exchange_state(at::Generator generator, const at::Generator& other) {
+  const std::lock_guard lock(generator.mutex());
+  if (generator.device().is_cpu()) {
+    at::Generator before = generator.clone();
+    generator.set_state(other.get_state());
+    return before;
+  }
+  // set_state() would make cuDNN's recurrent layers draw a new seed.
+  at::Generator before = generator.graphsafe_get_state();
+  generator.graphsafe_set_state(other);
+  return before;
+}
+
+/// Lets a call draw the same numbers again. Only for an operator that takes no generator does the
+/// training's generator get another state, until it ends.
+class Replay {
+ public:
+  Replay(const Call& call, c10::Stack& stack)
+      : used_(call.own_generator()), after_(state_of(used_)) {
+    const at::Generator copy = call.generator.value().clone();
+    if (const auto index = call.op.schema().argumentIndexWithName("generator")) {
+      stack[*index] = used_ = copy;
+    } else {
+      own_ = exchange_state(used_, copy);
+    }
+  }
+  ~Replay() {
+    if (own_) exchange_state(used_, *own_);
+  }
+  Replay(const Replay&) = delete;
+  Replay& operator=(const Replay&) = delete;
+
+  void check() const {
+    check_testable(state_of(used_).equal(after_), "another thread has drawn from its generator");
+  }
+
+ private:
+  at::Generator used_;
+  const at::Tensor after_;
+  std::optional<at::Generator> own_;
+};
 
 }  // namespace
 
@@ -106,6 +156,9 @@ at::Tensor Call::tensor(std::string_view argument_name) const {
 bool Call::writes(std::size_t i) const {
   // The batch norms update their running statistics, although most schemas do not say so.
   if (argument(i).name().starts_with("running_")) return true;
+  // cuDNN documents that the backward pass of a recurrent layer changes what the forward pass kept.
+  const bool is_kept = argument(i).name() == "reserve" || argument(i).name() == "workspace";
+  if (is_kept && name().contains("_rnn_") && !traits.exempt) return true;
   return is_written(argument(i));
 }
 
@@ -176,14 +229,23 @@ Tensors Call::results(c10::ArrayRef<c10::IValue> returned) const {
   return found;
 }
 
+at::Generator Call::own_generator() const {
+  if (const c10::IValue given = operand("generator"); given.isGenerator())
+    return given.toGenerator();
+  return at::globalContext().defaultGenerator(tensors_in(operands).front().device());
+}
+
 Tensors Call::run() const {
   c10::Stack stack = operands;
+  std::optional<Replay> replay;
+  if (generator) replay.emplace(*this, stack);
   for (std::size_t i = 0; i < stack.size(); ++i) {
     if (writes(i) && !updates(i)) stack[i] = map_tensors(stack[i], allocate_like);
   }
   // Torch clears the stack before it copies a returned tuple of references to its entries.
   const Tensors alive = tensors_in(stack);
   op.callBoxed(stack);
+  if (replay) replay->check();
   return results(stack);
 }
 

@@ -3,11 +3,13 @@
 
 #pragma once
 
+#include <ATen/core/Generator.h>
 #include <ATen/core/Tensor.h>
 
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <optional>
 #include <stdexcept>
 #include <string>
 #include <string_view>
@@ -47,6 +49,8 @@ struct Call {
   c10::OperatorHandle op;
   Traits traits;
   c10::Stack operands;
+  /// For a random operator, a copy of its generator from before the training's call.
+  std::optional<at::Generator> generator = std::nullopt;
 
   const std::string& name() const { return op.operator_name().name; }
   const c10::Argument& argument(std::size_t i) const { return op.schema().arguments()[i]; }
@@ -70,7 +74,10 @@ struct Call {
   /// Returns the tensors to compare, given what this call has returned. One that the operator need
   /// not initialize is undefined.
   Tensors results(c10::ArrayRef<c10::IValue> returned) const;
-  /// Runs the operator with new `out` tensors. It must own the operands that it updates.
+  /// Returns the generator from which the training's call draws.
+  at::Generator own_generator() const;
+  /// Runs the operator with new `out` tensors. It must own the operands that it updates. It leaves
+  /// own_generator() as it is. @throws Untestable if another thread has drawn from that
   Tensors run() const;
 
   /// Returns a hash of the operator with its dtypes, shapes and type of device, which is the same

@@ -96,10 +96,18 @@ bool is_plain_flash_attention(const Call& call) {
   return has("dout") ? has("dq") && has("dk") && has("dv") : !has("out");
 }
 
+bool is_set(const c10::IValue& rate) { return rate.isDouble() && rate.toDouble() != 0; }
+
 /// Some operators are pure only for some operands.
 bool is_repeatable(const Call& call, const at::Tensor& first) {
-  const c10::IValue dropout = call.operand("dropout_p"), alpha = call.operand("alpha");
-  if (dropout.isDouble() && dropout.toDouble() != 0) return false;
+  const c10::IValue alpha = call.operand("alpha");
+  // cuDNN keeps the state of this dropout in an operand.
+  if (call.name().contains("_cudnn_rnn") && is_set(call.operand("dropout"))) return false;
+  if (call.traits.rows == Rows::kEmbedding && first.is_cuda()) {
+    // The kernel for up to 4,096 indices has a race between its batches (PyTorch PR 187687).
+    const std::int64_t indices = call.tensor("indices").numel();
+    return indices <= 1024 || indices > 4096;
+  }
   if (call.traits.rows == Rows::kFlashAttention) return is_plain_flash_attention(call);
   if (!first.is_cpu()) return true;
   // This kernel reads a momentum of 16 bits as float32, and so beyond its end.
@@ -136,6 +144,7 @@ class Observed : public at::ObserverContext {
             map_tensors(operand, [](auto& x) { return x.requires_grad() ? x.tensor_data() : x; });
       }
       signature_ = call.signature();
+      is_random_ = call.traits.is_random;
       check_.emplace(std::move(call), *options);
     });
     if (!check_) publish();
@@ -160,8 +169,9 @@ class Observed : public at::ObserverContext {
         pending_ = std::move(pending);
       }
       counts_.verified[name()] = 1;
-      counts_.verified_bytes = bytes_;
-      counts_.in_part = check_->is_partial() ? 1 : 0;
+      counts_.verified_bytes = check_->share() * bytes_;
+      counts_.other_bytes = counts_.unsampled_bytes = bytes_ - counts_.verified_bytes;
+      counts_.in_part = check_->share() < 1 ? 1 : 0;
       counts_.in_backward = is_backward_ ? 1 : 0;
     });
     publish();
@@ -172,8 +182,8 @@ class Observed : public at::ObserverContext {
   StepCheck& step() const { return *steps_.front(); }
   c10::Stream stream() const { return c10::impl::VirtualGuardImpl(c10::kCUDA).getStream(device_); }
 
-  /// The doctor could not run a launch again.
-  bool saves() const { return step().saves() && !is_launch(name()); }
+  /// The doctor could run neither a launch nor a random operator again.
+  bool saves() const { return step().saves() && !is_launch(name()) && !is_random_; }
 
   void judge_now(const Comparisons& comparisons) {
     if (!device_.is_cpu()) stream().synchronize();
@@ -219,6 +229,7 @@ class Observed : public at::ObserverContext {
   const bool is_backward_ = ::torch::autograd::get_current_graph_task_id() >= 0;
   std::optional<OperatorCheck> check_;
   std::uint64_t signature_ = 0;
+  bool is_random_ = false;
   VerifiedOperators counts_;
   std::shared_ptr<const PendingCheck> pending_;
 };
@@ -246,6 +257,7 @@ std::unique_ptr<Observed> observe_operator(Call call, Steps steps) {
   const std::optional<Traits> traits = traits_of(call.op, backend);
   if ((!traits && !computes(call.op, backend)) || is_autocast(call.op, device)) return nullptr;
   call.traits = traits.value_or(Traits());
+  call.traits.is_random |= is_set(call.operand("dropout_p"));
   if (is_cast(call.op) && !converts_on_one_device(call, tensors)) return nullptr;
 
   auto observed = std::make_unique<Observed>(std::move(steps), call.op, device, bytes_of(tensors));

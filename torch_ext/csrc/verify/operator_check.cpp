@@ -10,6 +10,13 @@
 // an error. An operator that works in place runs on copies that are taken before the training's
 // call.
 //
+// A call whose tests exceed the limit on memory gets the first of these that applies:
+//
+// - the second run, and the tests of a smaller call, unless it is a matrix product;
+// - a run with rotated rows for one piece after another, whose last rows are always among them;
+// - a second run of a Sample, for pointwise operators and optimizers;
+// - the tests of a smaller call, which find a lasting fault but say nothing of training's result.
+//
 // If a wrong result comes with a changed operand, another stream or thread has written to it, and
 // the call counts as skipped. Operands that are large, or are updated in place, lack this
 // protection.
@@ -21,6 +28,7 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <mutex>
 #include <tuple>
 #include <utility>
 
@@ -64,9 +72,9 @@ at::Tensor without_padding(const Call& call, const at::Tensor& result, std::size
 }
 
 /// Returns result i with zeros in the places that the operator need not write.
-at::Tensor written_part(const Call& call, const Tensors& results, std::size_t i) {
-  if (call.traits.rows == Rows::kFlashAttention) return without_padding(call, results[i], i);
-  return without_unused_groups(call, results[i]);
+at::Tensor written_part(const Call& call, const at::Tensor& result, std::size_t i) {
+  if (call.traits.rows == Rows::kFlashAttention) return without_padding(call, result, i);
+  return without_unused_groups(call, result);
 }
 
 bool has_elements(const at::Tensor& x) { return x.defined() && x.numel() > 0; }
@@ -90,15 +98,29 @@ OperatorCheck::OperatorCheck(Call call, const CheckOptions& options)
     : original_(std::move(call)),
       options_(options),
       read_state_(state_of_read_operands(original_)) {
+  if (original_.traits.is_random) {
+    at::Generator generator = original_.own_generator();
+    const std::lock_guard lock(generator.mutex());
+    original_.generator = generator.clone();
+  }
   const bool fits = 2 * bytes_of(original_.updated()) <= options.max_bytes;
-  if (fits && original_.has_separate_operands()) {
-    tested_ = original_.with_copies();
-    if (options.compares_operands) copy_read_operands();
-    if (options.leaves_room) require_room();
+  if (original_.has_separate_operands()) {
+    if (!fits) choose_sample();
+    if (fits) tested_ = original_.with_copies();
+    if (fits && options.compares_operands) copy_read_operands();
+    if (tested_ && options.leaves_room) require_room();
   }
   // The sizes of a launch are compiled into its kernel, so it must never get smaller operands.
   check_testable(tested_ || !is_launch(original_.name()),
                  fits ? "its operands overlap" : "it writes more than half of the limit on memory");
+}
+
+/// The copies of what it updates take half of the limit, and so do its other results.
+void OperatorCheck::choose_sample() {
+  const auto bytes = static_cast<double>(std::max(bytes_of(original_.updated()), bytes_of(own_)));
+  sample_ =
+      Sample::of(original_, static_cast<double>(options_.max_bytes) / 2 / bytes, options_.seed);
+  if (sample_) tested_ = sample_->call().with_copies();
 }
 
 void OperatorCheck::copy_read_operands() {
@@ -121,7 +143,7 @@ void OperatorCheck::copy_read_operands() {
 /// The training's call may allocate memory too, and a callback cannot repeat it if that fails. So a
 /// lack of memory must show here, where it only costs the check.
 void OperatorCheck::require_room() const {
-  Tensors copied = original_.updated();
+  Tensors copied = tested_->updated();
   for (const auto& [operand, copy] : read_copies_) copied.push_back(copy);
   if (copied.empty()) return;
   const auto largest =
@@ -138,19 +160,88 @@ Comparisons OperatorCheck::test(c10::ArrayRef<c10::IValue> returned, PinnedMemor
   for (const at::Tensor& x : own_) {
     check_testable(!has_elements(x) || x.storage().nbytes() > 0, "its result was freed");
   }
-  const bool is_prepared = tested_.has_value();
-  if (!is_prepared) tested_ = original_;
-  if (copied_bytes_ > 0 && needed_bytes() > options_.max_bytes) {  // The tests come first.
-    read_copies_.clear();
-    copied_bytes_ = 0;
+  if (!sample_ && tested_) {
+    if (copied_bytes_ > 0 && needed_bytes() > options_.max_bytes) {  // The tests come first.
+      read_copies_.clear();
+      copied_bytes_ = 0;
+    }
+    if (is_launch(original_.name()) || needed_bytes() <= options_.max_bytes)
+      return run_tests(pinned);
+    const bool is_divisible = has_independent_rows() || original_.name() == "aten::_grouped_mm";
+    const bool has_pieces = is_divisible && axis_of(original_, own_[0], false);
+    may_rotate_ = has_pieces && original_.traits.rows == Rows::kMatrix;
+    const bool fits = needed_bytes() <= options_.max_bytes;
+    Comparisons second = fits ? run_tests(pinned) : Comparisons();
+    may_rotate_ = true;
+    if (fits) {
+      try {  // Only rotated rows find a unit that is always wrong.
+        second.results.append_range(test_substitute(pinned).results);
+      } catch (const Untestable&) {  // The second run stands by itself.
+      }
+      share_ = 1;
+      return second;
+    }
+    if (original_.updated().empty()) {
+      if (has_pieces) return test_in_pieces(pinned);
+      choose_sample();
+    }
   }
-  if (is_launch(original_.name()) || (is_prepared && needed_bytes() <= options_.max_bytes)) {
-    return run_tests(pinned);
-  }
+  if (!sample_) return test_substitute(pinned);
+  own_ = sample_->among(own_);
+  share_ = sample_->share();
+  if (needed_bytes() > options_.max_bytes) may_rotate_ = false;
+  return run_tests(pinned);
+}
 
-  // Another shape or layout may choose a kernel that rounds differently. So a call of our own
-  // takes the place of the training's, with the values that the operands have now.
+/// Another shape may choose a kernel that rounds differently, which the limit for rotated rows
+/// allows. The gradients of weights are sums over all rows, and are not compared.
+Comparisons OperatorCheck::test_in_pieces(PinnedMemory& pinned) {
+  constexpr std::int64_t kMostPieces = 32;
+  is_partial_ = options_.is_thorough = true;
+  const Axis whole = axis().value();
+  const std::size_t count = std::min(whole.results, own_.size());
+  const Tensors results(own_.begin(), own_.begin() + static_cast<std::ptrdiff_t>(count));
+  const std::int64_t fixed = bytes_of(own_) - bytes_of(results);
+  // A piece of a result may have gaps, so the comparison may copy both sides.
+  std::int64_t bytes = needed_bytes() - fixed + 2 * bytes_of(results);
+  if (!rotates()) bytes += bytes_of(operands_along(original_, whole));
+  Axis part = whole;
+  part.rows =
+      rows_in_part(original_, whole,
+                   static_cast<double>(options_.max_bytes - fixed) / static_cast<double>(bytes));
+  part.rows = std::min(part.rows, whole.rows);  // This axis may need less than the other one.
+  check_testable(rotates() || part.rows % 16 == 0, "its pieces would not be aligned");
+  const std::int64_t pieces = (whole.rows + part.rows - 1) / part.rows;
+  const std::int64_t tested = std::min(pieces, kMostPieces);
+  Comparisons comparisons;
+  ComparisonBatch batch(pinned);
+  for (std::int64_t k = 0; k < tested; ++k) {
+    const auto others = static_cast<std::uint64_t>(pieces - 1);
+    const std::int64_t first =
+        k == 0 ? whole.rows - part.rows
+               : static_cast<std::int64_t>((options_.seed % others + k) % others) * part.rows;
+    const Call piece = some_rows(original_, whole, first, part.rows);
+    const Tensors other = rotated(piece, part, /*spare_bytes=*/0).run();
+    for (std::size_t i = 0; i < count; ++i) {
+      if (!has_elements(results[i])) continue;
+      const std::int64_t width = whole.width(results[i], whole.in_result);
+      const at::Tensor own = results[i].narrow(whole.in_result, first * width, part.rows * width);
+      comparisons.results.emplace_back(piece, written_part(piece, own, i),
+                                       written_part(piece, other.at(i), i), &part,
+                                       k == 0 ? std::optional(options_.seed) : std::nullopt, batch);
+      batch.launch();
+    }
+  }
+  check_operands();
+  share_ = static_cast<double>(tested) / static_cast<double>(pieces);
+  if (fixed > 0 && original_.name() == "aten::convolution_backward") share_ /= 2;
+  return comparisons;
+}
+
+Comparisons OperatorCheck::test_substitute(PinnedMemory& pinned) {
+  check_testable(!original_.traits.is_random, "it needs more memory than verification may take");
   is_partial_ = true;
+  share_ = 0;
   options_.keeps_operands = true;  // They may be the training's.
   tested_ = original_;
   std::int64_t bytes = needed_bytes() + bytes_of(own_);
@@ -169,12 +260,18 @@ Comparisons OperatorCheck::test(c10::ArrayRef<c10::IValue> returned, PinnedMemor
   return run_tests(pinned);
 }
 
+bool OperatorCheck::has_independent_rows() const {
+  const Traits& traits = tested_->traits;
+  if (!traits.rotates || traits.is_random || !has_elements(own_[0]) || !is_real(own_[0]))
+    return false;
+  return traits.rows != Rows::kMatrix || has_reference(*tested_, own_[0]);
+}
+
 /// An error that repeats in one place does so in most calls, so it suffices to rotate some. A
 /// matrix product takes far longer than a copy, and is always rotated.
 bool OperatorCheck::rotates() const {
-  if (!tested_->traits.rotates || !has_elements(own_[0]) || !is_real(own_[0])) return false;
-  if (tested_->traits.rows == Rows::kMatrix) return has_reference(*tested_, own_[0]);
-  return options_.is_thorough;
+  return may_rotate_ && has_independent_rows() &&
+         (options_.is_thorough || tested_->traits.rows == Rows::kMatrix);
 }
 
 std::optional<Axis> OperatorCheck::axis() const {
@@ -213,7 +310,7 @@ Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
     for (std::size_t i = 0; i < (rows != nullptr ? rows->results : own_.size()); ++i) {
       if (!has_elements(own_[i])) continue;
       comparisons.results.emplace_back(
-          call, written_part(call, own_, i), written_part(call, other, i), rows,
+          call, written_part(call, own_[i], i), written_part(call, other[i], i), rows,
           has_samples ? std::optional(options_.seed) : std::nullopt, batch);
     }
     batch.launch();

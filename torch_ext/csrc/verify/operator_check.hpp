@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "torch_ext/csrc/verify/comparison.hpp"
+#include "torch_ext/csrc/verify/sample.hpp"
 
 namespace byzccl::torch::verify {
 
@@ -44,7 +45,8 @@ class OperatorCheck {
   /// Tests the training's call, which has returned these values.
   Comparisons test(c10::ArrayRef<c10::IValue> returned, PinnedMemory& pinned);
 
-  bool is_partial() const { return is_partial_; }
+  /// The share of the training's own results that test() has compared.
+  double share() const { return share_; }
   std::string describe() const { return original_.describe(); }
   void save(const std::string& path, const std::string& evidence) const {
     tested_->save(path, own_, evidence);
@@ -54,19 +56,26 @@ class OperatorCheck {
   void copy_read_operands();
   void require_room() const;
   void check_operands() const;
+  bool has_independent_rows() const;
   bool rotates() const;
   std::optional<Axis> axis() const;
   std::int64_t needed_bytes() const;
+  void choose_sample();
   Comparisons run_tests(PinnedMemory& pinned) const;
+  Comparisons test_in_pieces(PinnedMemory& pinned);
+  Comparisons test_substitute(PinnedMemory& pinned);
 
-  const Call original_;
+  Call original_;
   CheckOptions options_;
   std::vector<std::int64_t> read_state_;
   std::vector<std::pair<at::Tensor, at::Tensor>> read_copies_;  ///< operands with their copies
   std::int64_t copied_bytes_ = 0;
   std::optional<Call> tested_;
   Tensors own_;  ///< the results of `tested_`
-  bool is_partial_ = false;
+  std::optional<Sample> sample_;
+  bool may_rotate_ = true;
+  bool is_partial_ = false;  ///< whether `tested_` has only some of the rows
+  double share_ = 1;
 };
 
 }  // namespace byzccl::torch::verify

@@ -42,7 +42,17 @@ std::unordered_map<std::string, Traits> make_table() {
   add({.rounding = kLibrary, .rows = Rows::kSamples, .rotates = true, .cancels = true},
       "convolution_backward");
 
-  // Without dropout the generator is not used, and the returned seeds are uninitialized. The
+  add({.is_random = true}, "bernoulli exponential native_dropout");
+  // Their last results are opaque.
+  add({.rounding = kLibrary, .cancels = true, .results = 3}, "mkldnn_rnn_layer _cudnn_rnn");
+  add({.rounding = kLibrary, .cancels = true}, "mkldnn_rnn_layer_backward _cudnn_rnn_backward");
+  add({.rounding = kSum},
+      "_thnn_fused_lstm_cell _thnn_fused_lstm_cell_backward_impl _thnn_fused_gru_cell "
+      "_thnn_fused_gru_cell_backward");
+  add({.rounding = kLibrary, .rows = Rows::kEmbedding, .rotates = true, .cancels = true},
+      "embedding_dense_backward");
+
+  // Without dropout the returned seeds are uninitialized. The
   // logsumexp can be padded. The variants for sequences of variable length are missing, because
   // they do not write the rows after the last sequence.
   add({.rounding = kSum, .rows = Rows::kAttention, .rotates = true, .results = 1},
@@ -93,7 +103,6 @@ std::unordered_map<std::string, Traits> make_table() {
       "smooth_l1_loss huber_loss");
   // The variant for images adds with atomics in the result's dtype, and is missing.
   add({.rounding = kSum, .results = 1}, "nll_loss_forward");
-  // So is the gradient of an embedding, whose CUDA kernel has a race (PyTorch PR 187687).
   add({},
       "addr embedding glu glu_backward nll_loss_backward mse_loss_backward smooth_l1_loss_backward "
       "huber_loss_backward");
@@ -157,8 +166,8 @@ bool is_irregular(const std::string& base, const std::string& overload) {
   // For NaN, the polynomials return an uninitialized value.
   if (base.contains("_polynomial_")) return true;
   // These depend on the size or the layout that `out` had before.
-  return overload.ends_with("out") &&
-         (base == "gelu" || base == "huber_loss" || base.contains("batch_norm"));
+  return overload.ends_with("out") && (base == "gelu" || base == "huber_loss" ||
+                                       base.contains("batch_norm") || base == "bernoulli");
 }
 
 /// The calls that such an operator makes are verified instead.

@@ -36,6 +36,7 @@ enum class Rows {
   kAttention,
   kFlashAttention,  ///< the operators of the package flash-attn
   kLists,
+  kEmbedding,
 };
 
 struct Traits {
@@ -47,6 +48,8 @@ struct Traits {
   bool cancels = false;
   /// If it is not 0, the results after this many may be uninitialized.
   std::size_t results = 0;
+  /// Whether it may draw from a generator. Its rows then depend on their position.
+  bool is_random = false;
   /// It is set for an operator of declare_pure(), whose written arguments are results too.
   std::shared_ptr<const Exemptions> exempt = {};
 };

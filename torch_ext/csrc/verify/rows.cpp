@@ -146,6 +146,8 @@ Axis any_axis(const Call& call, const at::Tensor& result, bool is_second) {
       return attention_axis(call);
     case Rows::kFlashAttention:
       return flash_attention_axis(call);
+    case Rows::kEmbedding:
+      return along(call, result, -1, {"grad_output"});
     case Rows::kNone:
     case Rows::kLists:
       break;
@@ -220,29 +222,42 @@ Call rotated(const Call& call, const Axis& axis, std::int64_t spare_bytes) {
   return other;
 }
 
-Call part_of(const Call& call, const std::optional<Axis>& axis, double share, std::uint64_t seed) {
-  Call part = call;
-  if (call.traits.rows == Rows::kLists) {
-    shorten_lists(part, share, seed);
-    return part;
-  }
+std::int64_t rows_in_part(const Call& call, const std::optional<Axis>& axis, double share) {
   std::int64_t rows = axis ? share_of(axis->rows, share) : 0;
   if (rows > 16) rows -= rows % 16;  // Scaled and grouped products need such sizes.
   // cuDNN's autotuner would wait for the device, and empty torch's cache, for the new shape.
   const bool is_tuned = call.name().starts_with("aten::convolution") &&
                         call.tensor("input").is_cuda() && at::globalContext().benchmarkCuDNN();
   check_testable(rows > 0 && !is_tuned, "it needs more memory than verification may take");
-  const std::int64_t first = static_cast<std::int64_t>(seed >> 1) % (axis->rows - rows + 1);
-  for (const auto& [i, dim] : axis->operands) {
+  return rows;
+}
+
+Call some_rows(const Call& call, const Axis& axis, std::int64_t first, std::int64_t rows) {
+  Call part = call;
+  for (const auto& [i, dim] : axis.operands) {
     const at::Tensor& x = call.operands[i].toTensor();
-    const std::int64_t width = axis->width(x, dim);
-    part.operands[i] = x.narrow(dim, first * width, rows * width).clone();
+    const std::int64_t width = axis.width(x, dim);
+    part.operands[i] = x.narrow(dim, first * width, rows * width);
   }
   for (std::size_t i = 0; i < part.operands.size(); ++i) {
     if (call.argument(i).name() == "N") part.operands[i] = rows;
     // The operator resizes an empty `out` tensor.
     if (call.argument(i).is_out()) part.operands[i] = call.operands[i].toTensor().new_empty({0});
   }
+  return part;
+}
+
+Call part_of(const Call& call, const std::optional<Axis>& axis, double share, std::uint64_t seed) {
+  if (call.traits.rows == Rows::kLists) {
+    Call part = call;
+    shorten_lists(part, share, seed);
+    return part;
+  }
+  const std::int64_t rows = rows_in_part(call, axis, share);
+  const std::int64_t first = static_cast<std::int64_t>(seed >> 1) % (axis->rows - rows + 1);
+  Call part = some_rows(call, *axis, first, rows);
+  for (const auto& [i, dim] : axis->operands)
+    part.operands[i] = part.operands[i].toTensor().clone();
   return part;
 }
 

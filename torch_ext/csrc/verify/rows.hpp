@@ -21,7 +21,7 @@ struct Axis {
   std::size_t results = 1;                       ///< how many of the first results have it
 
   /// It is odd, so that a row also changes its place within a tile.
-  std::int64_t shift() const { return rows / 2 | 1; }
+  std::int64_t shift() const { return (rows / 2 | 1) % rows; }
   /// The indices of `x` that make one row: 1, or the query heads that share one head of the keys.
   std::int64_t width(const at::Tensor& x, std::int64_t dim) const { return x.size(dim) / rows; }
 };
@@ -38,8 +38,14 @@ Tensors operands_along(const Call& call, const Axis& axis);
 /// at most `spare_bytes`. That changes no term, but a fault that depends on bits sees new ones.
 Call rotated(const Call& call, const Axis& axis, std::int64_t spare_bytes);
 
+/// Returns about `share` of the number of rows. @throws Untestable if that is none
+std::int64_t rows_in_part(const Call& call, const std::optional<Axis>& axis, double share);
+
+/// Returns the call on views of these rows.
+Call some_rows(const Call& call, const Axis& axis, std::int64_t first, std::int64_t rows);
+
 /// Returns a call on about `share` of the rows, or of the elements of the lists.
-/// @throws c10::Error if the call cannot be divided so far
+/// @throws Untestable if the call cannot be divided so far
 Call part_of(const Call& call, const std::optional<Axis>& axis, double share, std::uint64_t seed);
 
 }  // namespace byzccl::torch::verify

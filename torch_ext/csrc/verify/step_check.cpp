@@ -65,6 +65,7 @@ void operator+=(VerifiedOperators& sum, const VerifiedOperators& more) {
   sum.in_backward += more.in_backward;
   sum.verified_bytes += more.verified_bytes;
   sum.other_bytes += more.other_bytes;
+  sum.unsampled_bytes += more.unsampled_bytes;
   if (!more.skip_reason.empty()) sum.skip_reason = more.skip_reason;
 }
 
@@ -125,8 +126,8 @@ void StepCheck::note_error(const std::exception& error) {
 
 void StepCheck::note_failure(const std::string& what, const std::exception& error) {
   if (!options_.is_default || dynamic_cast<const Untestable*>(&error) != nullptr) return;
-  const char* const how = is_lack_of_memory(error) ? " has lacked memory: " : " has failed: ";
-  resources_->breakdown.note("the check of " + what + how + message_of(error));
+  if (!is_lack_of_memory(error))
+    resources_->breakdown.note("the check of " + what + " has failed: " + message_of(error));
 }
 
 void StepCheck::note_operator(bool is_backward) {

@@ -81,7 +81,8 @@ class StepCheck {
            std::uint64_t signature = 0);
   /// Takes an error for which a call is skipped. A lack of memory halves the limit on memory.
   void note_error(const std::exception& error);
-  /// Takes any error of the check of `what`. Default checks break down, unless it is Untestable.
+  /// Takes any error of the check of `what`. Default checks break down, unless it is Untestable or
+  /// a lack of memory.
   void note_failure(const std::string& what, const std::exception& error);
   /// Call it for each operator. A default check observes a limited number of backward passes.
   void note_operator(bool is_backward);

@@ -75,6 +75,8 @@ class _Post(NamedTuple):
     messages: Shared
     damaged: list[str]
     """The names of the sources that have found damage for which only a checkpoint can help."""
+    has_proof: bool
+    """Whether no healthy program could have caused what is `failing`."""
 
 
 class _Reading(NamedTuple):
@@ -222,12 +224,12 @@ class OtherGroups(Source, Listener):
             collective = x.step, x.operator, x.reason + remark, is_contained, wrong.stops
         damaged = [name for name, x in record.damage.items() if x.is_damage and name != self.name]
         damaged += [DEVICES] * any(x.is_damage for k, x in record.standing.items() if k != NO_RANK)
-        failing = record.failing(only_with_proof=True)
+        has_proof = any(name != self.name for name in record.failing(only_with_proof=True))
         text = json.dumps(_Post(
             self._run, self._ranks[0], monitor.settings.verify_every, self._checks,
-            record.own_clean, [name for name in failing if name != self.name], verdicts,
+            record.own_clean, [name for name in record.failing() if name != self.name], verdicts,
             collective, self._stops_after, record.not_covered(self.name),
-            list(self._messages.shared), damaged,
+            list(self._messages.shared), damaged, has_proof,
         ))  # fmt: skip
         self._groups.post(text)
 
@@ -263,12 +265,14 @@ class OtherGroups(Source, Listener):
         # Any other policy acts on the verdict itself, or does not stop the job.
         skipped = "" if monitor.settings.on_fault == "raise_if_damaged" else DEVICES
         damaged = [(post, name) for post in posts for name in post.damaged if name != skipped]
+        is_proof = bool(damaged) or any(post.has_proof for post in posts)
         for post, name in (damaged or causes * (not self._is_failing))[:1]:
             values = {"who": listed(ranks_of[post.first]), "source": name}
             notice = Notice("other-group-failed", step, values)
-            yield Damaged(step, notice) if damaged else Failed(step, notice)
+            yield Damaged(step, notice) if damaged else Failed(step, notice, is_proof=is_proof)
         self._is_failing = bool(causes)
-        yield Failed(step) if damaged or any(post.failing for post in posts) else Passed(step)
+        has_failed = damaged or any(post.failing for post in posts)
+        yield Failed(step, is_proof=is_proof) if has_failed else Passed(step)
 
     def _is_new(self, *key: object) -> bool:
         """A verdict that this group has released must not come back with a late reading."""

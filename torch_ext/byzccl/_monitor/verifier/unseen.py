@@ -65,5 +65,7 @@ class Unseen:
         counts = +Counter({BACKWARD: int(not check.in_backward), _ENGINE: self._engine_modules})
         self._counts += counts
         keys = [*counts, *check.unseen]
-        keys += [_MOST] * (check.other_bytes > 0 and check.share < _LITTLE)
+        # Later checks take other samples, so a large optimizer is no reason for a warning.
+        tested = check.verified_bytes + check.unsampled_bytes
+        keys += [_MOST] * (tested < _LITTLE * (check.verified_bytes + check.other_bytes))
         return keys, str(replace(check, unseen={})) if keys else ""

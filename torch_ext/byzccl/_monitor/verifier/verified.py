@@ -26,13 +26,13 @@ class Verified:
     unrepeatable: dict[str, int]
     """A deterministic kernel differed from itself, but only within rounding."""
     in_part: int
-    """The verified calls for which a smaller or separate call was tested."""
+    """The verified calls whose results were not all compared."""
     in_backward: int
     """The verified calls of backward passes."""
     verified_bytes: float
-    """The size of the operands of the verified calls."""
+    """The size of the operands of the verified calls, as far as their results were compared."""
     other_bytes: float
-    """The size of the operands of the unknown and the skipped calls."""
+    """The size of all other operands."""
     evidence: dict[str, str]
     """For each operator in `failed` or `unrepeatable`, its operands and the size of an error."""
     skip_reason: str
@@ -43,6 +43,8 @@ class Verified:
     """The verified collectives of all ranks. A call counts once for each rank that has made it."""
     unverified_collectives: dict[str, int] = field(default_factory=dict)
     """The other ones, by name and reason, such as "all_reduce: its tensors are not dense"."""
+    unsampled_bytes: float = 0
+    """The part of `other_bytes` from the calls `in_part`."""
 
     @property
     def share(self) -> float:
@@ -57,6 +59,8 @@ class Verified:
         )
         if self.unseen:
             said += f" that were seen; the checks have not seen {', '.join(self.unseen)}"
+        if self.in_part:
+            said += f"; {self.in_part:,} were too large to compare all of their results"
         if self.unknown:
             names = ", ".join(name for name, _ in Counter(self.unknown).most_common(3))
             said += f"; {sum(self.unknown.values()):,} are not known to be pure, above all {names}"
