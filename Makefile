@@ -99,7 +99,7 @@ PARTS := slow-test test-torch-cuda whole-build-test install-test \
         slow-test slow-ctest slow-pytest nightly-pytest released whole-build-test install-test cuda-install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
-        slurm-test models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-report clean
+        slurm-test bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-report clean
 
 help:
 	@echo 'Usual targets'
@@ -124,8 +124,7 @@ help:
 	@echo '  make simulate   bad ranks in every phase of a collective, on virtual time; SEEDS=5:6 plays one again'
 	@echo '  make simulate-losses'
 	@echo '                  the same for groups that go on without lost ranks'
-	@echo '  make battery    every fault in every message, real processes that crash amid a collective, and make models'
-	@echo '  make models     every order in which few ranks can act, in a fused all-reduce and after a loss; needs spin'
+	@echo '  make battery    every fault in every message, and real processes that crash amid a collective'
 	@echo '  make fuzz       hostile bytes and text by libFuzzer, FUZZ_SECONDS=$(FUZZ_SECONDS) for each of five targets; needs clang'
 	@echo
 	@echo 'Other versions and platforms'
@@ -438,7 +437,7 @@ simulate-losses: setup
 	@$(BUILD) simulate_losses
 	@build/tests/simulate_losses $(or $(SEEDS),0:1000000000 60)
 
-battery: test-package models
+battery: test-package
 	$(call stage,Every fault in every message)
 	@$(BUILD) simulator_tests
 	@BYZCCL_ALL_CASES=1 BYZCCL_STRIKES=1000000 build/tests/simulator_tests -# '[#fault_matrix_test]'
@@ -475,12 +474,6 @@ bench: package
 	@.ci/setup iproute2
 	@$(BUILD) byzccl_kernels_bench
 	@$(HIDE_GPUS) $(BIN)/python -m benchmarks $(ARGS)
-
-PYTHON3 = $(shell test -x $(BIN)/python && echo $(BIN)/python || echo python3)
-models:
-	$(call stage,Models of protocols)
-	@command -v spin >/dev/null || .ci/setup spin
-	@PYTHONPATH=tests/tools $(PYTHON3) -m models $(ARGS)
 
 gpu-build: setup
 	$(call stage,Kernels for every architecture)

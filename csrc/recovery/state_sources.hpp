@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Decides which processes of a new group provide the model, the optimizer's state and the step.
-// These are pure functions without torch; tests/tools/models/rejoining.pml models them.
+// These are pure functions without torch.
 
 #pragma once
 
