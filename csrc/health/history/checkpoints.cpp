@@ -236,7 +236,7 @@ std::optional<std::pair<std::string, double>> progress_in(const std::string& nam
 void find_contradictions(std::vector<Found>& all, const History& history) {
   std::map<std::string, Found*> highest;
   for (Found& each : all | std::views::reverse) {
-    if (!each.progress || each.is_foreign) continue;
+    if (!each.progress || each.is_foreign || each.is_altered) continue;
     Found*& other = highest.try_emplace(each.progress->first, &each).first->second;
     if (each.progress >= other->progress ||
         history.has_restart(*other->times.begin(), *each.times.begin())) {
