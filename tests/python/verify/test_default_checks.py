@@ -138,11 +138,18 @@ def test_the_errors_of_the_program_reach_it_and_the_checks_go_on(rank):
 
 
 @on_ranks(3, limit=LIMIT)
-def test_several_models_and_observers_cause_no_warning(rank):
+def test_a_job_whose_work_is_mostly_unverified_gets_one_warning(rank):
     def with_gaps(y):
-        torch.ones(1 << 16).cumsum(0)  # Most of the bytes are not verified.
+        torch.ones(1 << 16).cumsum(0)
         return y
 
+    said, job = listen(), Job().train(103, with_gaps)
+    assert job.robust.metrics()[CLEAN] == 100 and len(said) == (rank == 0)
+    assert all("has not seen most of the operands' bytes" in line for line in said)
+
+
+@on_ranks(3, limit=LIMIT)
+def test_several_models_and_observers_cause_no_warning(rank):
     said, idle = listen(), Job()
     idle.model(torch.randn(2, 8))  # Its first step never ends.
     with byzccl.verify(manual_steps=True, model=idle.model) as verifier, profile():
@@ -154,7 +161,7 @@ def test_several_models_and_observers_cause_no_warning(rank):
     assert first.robust.metrics()[CLEAN] == second.robust.metrics()[CLEAN] == 0
     del first, second
     assert _C.is_observed()
-    again = Job().train(70, with_gaps)
+    again = Job().train(70)
     assert again.robust.metrics()[CLEAN] == 0 and said == [] and not _C.is_observed()
 
 

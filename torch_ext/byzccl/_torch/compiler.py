@@ -57,7 +57,8 @@ def may_break_graph() -> bool:
         tracer = InstructionTranslator.current_tx()
     except AttributeError:  # torch.export traces without Dynamo.
         return False
-    return tracer is not None and not (getattr(tracer, "one_graph", 0) or getattr(tracer, "error_on_graph_break", 0))
+    forbidding = ("one_graph", "error_on_graph_break")
+    return tracer is not None and not any(getattr(tracer, name, False) for name in forbidding)
 
 
 def is_in_compiled_call() -> bool:
