@@ -23,7 +23,7 @@ install(DIRECTORY include/ TYPE INCLUDE FILES_MATCHING PATTERN "*.hpp" PATTERN "
 install(EXPORT byzcclTargets NAMESPACE byzccl:: DESTINATION ${package_dir})
 configure_package_config_file(cmake/byzcclConfig.cmake.in byzcclConfig.cmake
   INSTALL_DESTINATION ${package_dir} NO_SET_AND_CHECK_MACRO)
-# Programs that follow the docs of 0.8.0 request version 0.5.
+# A program that requests an earlier version keeps working.
 write_basic_package_version_file(byzcclConfigVersion.cmake COMPATIBILITY AnyNewerVersion)
 install(FILES ${PROJECT_BINARY_DIR}/byzcclConfig.cmake
   ${PROJECT_BINARY_DIR}/byzcclConfigVersion.cmake DESTINATION ${package_dir})

@@ -176,7 +176,7 @@ CASES = {
         {"steps": 3},
     ),
     "overview": Case(
-        "overview", "the README's table: a few of those faults under DDP and FSDP2, and one attack",
+        "overview", "at a glance: a few of those faults under DDP and FSDP2, and one attack",
         {"steps": 400, "seed": 0, "verify_every": 100},
         {"steps": 4},
     ),

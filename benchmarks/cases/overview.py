@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Runs only those trainings of gpt_faults and gpt_attacks that the README's table shows.
+"""Runs only those trainings of gpt_faults and gpt_attacks that the table "At a glance" shows.
 
 A fault begins halfway, just after a check, and the next check must come before the end. The
 shortest such training has four times `verify_every` steps.

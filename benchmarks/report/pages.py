@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Puts the summary of a case between the markers that name it, in the README or the manual."""
+"""Puts the summary of a case between the markers that name it, in the manual."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from benchmarks.harness.results import ROOT, STORED, read
 from benchmarks.report import summaries
 
 PAGES = [
-    ROOT / "README.md",
     ROOT / "benchmarks" / "README.md",
     *sorted((ROOT / "docs" / "results").glob("*.md")),
 ]

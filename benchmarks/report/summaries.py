@@ -227,7 +227,7 @@ _ACTIONS = {
 
 
 def overview(rows: list[Row]) -> str:
-    """The README's table has one fault of each kind, and one attack."""
+    """The table has one fault of each kind, and one attack."""
     lines = []
     for fault, description in _KINDS_OF_FAULTS.items():
         runs = (where(rows, variant=fault, rule=rule) for rule in (PLAIN, ROBUST))

@@ -78,11 +78,10 @@ def figures(clusters: Iterable[Cluster]) -> list[dict[str, Any]]:
 
 
 def usual_jobs(cluster: Cluster) -> str:
-    """Tabulates for the README what each line adds to a step's time and to a GPU's memory."""
+    """Tabulates what each line adds to a step's time and to a GPU's memory."""
     krum, paired = partial(steps.with_rule, rule="krum"), "attackers, or `sharded`"
-    code, estimates = "every rank's code", "every rank's code, and estimated distances"
 
-    def column(job: jobs.TrainingJob) -> dict[tuple[str, str], str]:
+    def column(job: jobs.TrainingJob) -> dict[str, str]:
         summing = f"faults, {job.step.name}"
         own = steps.against_faults(cluster, job.ranks, job.largest)
         held = jobs.all_memory(cluster, job, summing, own) + jobs.VERIFICATION_BYTES
@@ -105,29 +104,27 @@ def usual_jobs(cluster: Cluster) -> str:
         sketched = [partial(steps.with_rule, rule=rule, algorithm="sketched") for rule in rules]
         filtered = [partial(history_on_sketches, rule=rule) for rule in rules]
         return {
-            ("assumed precision of the gradients", "-"): job.precision,
-            ("assumed time of a plain step", "-"): f"{number(1e3 * job.gpu_seconds)} ms",
-            ("`robustify(model)`", code): (
+            "assumed precision of the gradients": job.precision,
+            "assumed time of a plain step": f"{number(1e3 * job.gpu_seconds)} ms",
+            "`robustify(model)`": (
                 f"{percent(jobs.faults_if_gpu_limits(cluster, job))}, {size(held)}"
             ),
-            ("the same, if the host limits the step", code): (
+            "the same, if the host limits the step": (
                 f"{percent(jobs.faults_if_host_limits(cluster, job))}, {size(held)}"
             ),
-            ('`against="attackers"`', "each shard's owner, in part"): (
-                cell(paired, steps.against_attackers)
-            ),
-            ('Krum or Brute, `algorithm="sketched"`', estimates): cell(summing, *sketched),
-            ("the same, with the filter (`history=True`)", estimates): cell(summing, *filtered),
-            ('`"krum(f=1)"`', code): cell(setting_of("sharded", paired), krum),
-            ('`"krum(f=1)", algorithm="ring"`', code): (
+            '`against="attackers"`': cell(paired, steps.against_attackers),
+            'Krum or Brute, `algorithm="sketched"`': cell(summing, *sketched),
+            "the same, with the filter (`history=True`)": cell(summing, *filtered),
+            '`"krum(f=1)"`': cell(setting_of("sharded", paired), krum),
+            '`"krum(f=1)", algorithm="ring"`': (
                 cell(setting_of("ring", "`ring`"), partial(krum, algorithm="ring"))
             ),
         }
 
     columns = [column(job) for job in jobs.JOBS]
     head = [f"{job.name}, {job.step.name}, {job.ranks} GPUs" for job in jobs.JOBS]
-    rows = [[*row, *(cells[row] for cells in columns)] for row in columns[0]]
-    return table(["estimated extra time and memory", "it trusts", *head], rows, left=(0, 1))
+    rows = [[row, *(cells[row] for cells in columns)] for row in columns[0]]
+    return table(["estimated extra time and memory", *head], rows)
 
 
 def with_overlap(cluster: Cluster) -> str:
@@ -240,6 +237,7 @@ def ways_to_select(cluster: Cluster) -> str:
 
 def page_tables(cluster: Cluster) -> list[str]:
     return [
+        usual_jobs(cluster),
         with_overlap(cluster),
         whole_steps(cluster),
         cost_without_plans(cluster),
@@ -249,4 +247,4 @@ def page_tables(cluster: Cluster) -> list[str]:
 
 def all_tables(cluster: Cluster) -> list[str]:
     ways = [ways_to_select(cluster)] if cluster.gpus > 1 else []
-    return [usual_jobs(cluster), nccl_memory(), *page_tables(cluster), *ways]
+    return [nccl_memory(), *page_tables(cluster), *ways]

@@ -3,7 +3,7 @@
 
     byzccl.aggregate(stack, byzccl.Krum(f=2))            # n vectors in one process
     byzccl.all_reduce(tensor, "nnm+krum(f=2)")           # among ranks, in place
-    byzccl.robustify(model, byzccl.GuardedMean(f=1))     # under DistributedDataParallel or FSDP2
+    byzccl.robustify(model)                              # under DistributedDataParallel or FSDP2
     byzccl.verify(every=100)                             # finds a faulty device in any job
 
 `byzccl.rules()` lists the rules, and `python -m byzccl doctor` checks the installation.

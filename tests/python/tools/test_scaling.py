@@ -211,11 +211,16 @@ def test_the_page_has_the_tables() -> None:
 
 def test_other_pages_have_their_tables() -> None:
     for page, table in {
-        "README.md": tables.usual_jobs(CLUSTERS[0]),
         "docs/guide/all_reduce.md": tables.ways_to_select(CLUSTERS[0]),
         "docs/reference/gpu.md": tables.nccl_memory(),
     }.items():
         assert table in (TESTS.parent / page).read_text(encoding="utf-8"), f"{page}:\n{table}"
+
+
+def test_the_readme_repeats_rows_of_the_usual_jobs() -> None:
+    readme = (TESTS.parent / "README.md").read_text(encoding="utf-8")
+    shown = readme[readme.index("| estimated") :].split("\n\n")[0].splitlines()
+    assert len(shown) > 2 and set(shown) <= set(tables.usual_jobs(CLUSTERS[0]).splitlines())
 
 
 def test_the_model_has_the_defaults_of_robustify() -> None:
