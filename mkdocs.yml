@@ -89,12 +89,12 @@ nav:
           - reference/messages.md
           - reference/errors.md
       - Special cases:
-          - reference/gpu.md
+          - reference/tuning.md
           - reference/verification.md
           - reference/probe.md
-          - reference/operations.md
+          - reference/run_log.md
       - Rules and attacks:
-          - reference/rules.md
+          - reference/catalogue.md
           - rules.md
           - reference/threat_model.md
           - reference/attacks.md

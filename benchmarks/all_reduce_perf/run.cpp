@@ -25,7 +25,7 @@ int vectors_per_call(const Options& options) {
   return options.scatters || options.has_both_placements() ? 2 : 1;
 }
 
-/// The copies of a vector that a rank's GPU holds at most, by docs/reference/gpu.md.
+/// The copies of a vector that a rank's GPU holds at most, by docs/reference/tuning.md.
 int copies_on_device(const Options& options) {
   int copies = vectors_per_call(options) * options.calls_per_iteration;
   if (options.algorithm == Algorithm::kRing) {

@@ -133,7 +133,7 @@ def with_overlap(cluster: Cluster) -> str:
 
 
 def nccl_memory() -> str:
-    """Tabulates NCCL's allocations on each of 8 GPUs, for docs/reference/gpu.md."""
+    """Tabulates NCCL's allocations on each of 8 GPUs, for docs/reference/tuning.md."""
     limits = (0, 8, 4)
     rows = [
         [name, *(f"{memory.mebibytes(name, 8, max_channels=limit):,}" for limit in limits)]

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // One rank's part in the run log. The lowest rank writes the file, and the others forward their
-// warnings to it. docs/reference/operations.md has the format.
+// warnings to it. docs/reference/run_log.md has the format.
 
 #pragma once
 

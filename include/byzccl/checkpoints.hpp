@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Chooses the checkpoint from which a job should resume, by the run log.
-// docs/reference/operations.md defines which checkpoints are clean.
+// docs/reference/run_log.md defines which checkpoints are clean.
 
 #pragma once
 

@@ -128,9 +128,9 @@ struct CommunicatorOptions {
   /// saves the device memory that only all-reduces need. All calls work either way.
   bool expects_reduce_scatter = false;
   /// Limits the channels of the NCCL communicators that nccl_transport() creates, from 1 to 64.
-  /// Fewer channels take less device memory, and may be slower (docs/reference/gpu.md). With 0, the
-  /// environment variable BYZCCL_MAX_CHANNELS or else the algorithm chooses. If the ranks differ,
-  /// the lowest limit applies.
+  /// Fewer channels take less device memory, and may be slower (docs/reference/tuning.md). With 0,
+  /// the environment variable BYZCCL_MAX_CHANNELS or else the algorithm chooses. If the ranks
+  /// differ, the lowest limit applies.
   int max_channels = 0;
   /// For a group that is only a part of the job: the job's number for each of its ranks, the same
   /// on all of them. The text of every error and warning then has these numbers, whereas arguments,

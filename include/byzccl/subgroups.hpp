@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The division of more voters than a rule takes into subgroups (docs/reference/gpu.md).
+// The division of more voters than a rule takes into subgroups (docs/reference/tuning.md).
 // With 11 voters and 3 subgroups, each column is a subgroup:
 //
 //   row 0:  0  1  2

@@ -144,8 +144,8 @@ class CommunicatorOptions:
 
     max_channels: int | None = None
     """Limits the channels of byzccl's own NCCL communicators, from 1 to 64. Fewer channels take
-    less GPU memory, and may be slower (docs/reference/gpu.md). With None, the environment variable
-    BYZCCL_MAX_CHANNELS or else the algorithm chooses. It has no effect on the CPU."""
+    less GPU memory, and may be slower (docs/reference/tuning.md). With None, the environment
+    variable BYZCCL_MAX_CHANNELS or else the algorithm chooses. It has no effect on the CPU."""
 
     def __post_init__(self) -> None:
         algorithm = default_algorithm() if self.algorithm is None else self.algorithm

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Parses one line of a run log. docs/reference/operations.md has the format.
+// Parses one line of a run log. docs/reference/run_log.md has the format.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// What a watch writes to the run log. docs/reference/operations.md lists the fields.
+// What a watch writes to the run log. docs/reference/run_log.md lists the fields.
 
 #pragma once
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // How many channels each NCCL communicator of a transport may have. Nearly all of NCCL's device
-// memory belongs to channels (docs/reference/gpu.md).
+// memory belongs to channels (docs/reference/tuning.md).
 
 #pragma once
 

@@ -123,7 +123,7 @@ def test_examples_give_what_is_written(page):
 
 
 def test_the_catalogue_has_every_rule_and_step_with_its_picture():
-    page = (ROOT / "docs" / "reference" / "rules.md").read_text()
+    page = (ROOT / "docs" / "reference" / "catalogue.md").read_text()
     for info in [*byzccl.rules(), *byzccl.steps()]:
         assert re.search(rf"\[`{info.name}\b.*`\]\(../images/rules/{info.name}.svg\)", page), (
             info.name
@@ -131,7 +131,7 @@ def test_the_catalogue_has_every_rule_and_step_with_its_picture():
 
 
 def test_the_summary_of_the_rules_has_their_bounds():
-    page = (ROOT / "docs" / "reference" / "rules.md").read_text()
+    page = (ROOT / "docs" / "reference" / "catalogue.md").read_text()
     page = page.partition("## Summary")[2].partition("\n## ")[0].replace(" ", "")
     stated = dict(re.findall(r"^\|`(\w+)`[^|]*\|[^|]+\|([^|]+)", page, re.MULTILINE))
     assert stated == {info.name: info.bound.replace(" ", "") for info in byzccl.rules()}

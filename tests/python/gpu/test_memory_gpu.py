@@ -64,7 +64,7 @@ def peak_of(width, group, protect=lambda model: None):
     ],
 )
 def test_fsdp_needs_at_most_two_buckets_more_than_without_a_rule(path, planned):
-    """docs/reference/gpu.md promises that. Half a layer more is for sketches and reports."""
+    """docs/reference/tuning.md promises that. Half a layer more is for sketches and reports."""
     # Up to 256 KiB the fused kernel holds the vectors of all ranks.
     width = sized(1536, 264 if path == "fused" else 132)
     layer = 4 * width * width

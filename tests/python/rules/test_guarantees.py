@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The guarantees in the rule catalogue (docs/reference/rules.md) hold, whatever f ranks send."""
+"""The guarantees in docs/reference/catalogue.md hold, whatever f ranks send."""
 
 import math
 

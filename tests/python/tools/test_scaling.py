@@ -212,7 +212,7 @@ def test_the_page_has_the_tables() -> None:
 def test_other_pages_have_their_tables() -> None:
     for page, table in {
         "docs/guide/all_reduce.md": tables.ways_to_select(CLUSTERS[0]),
-        "docs/reference/gpu.md": tables.nccl_memory(),
+        "docs/reference/tuning.md": tables.nccl_memory(),
     }.items():
         assert table in (TESTS.parent / page).read_text(encoding="utf-8"), f"{page}:\n{table}"
 

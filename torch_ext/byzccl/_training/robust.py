@@ -269,7 +269,7 @@ class Robust(Saving):
     def metrics(self) -> dict[str, float]:
         """Returns finite numbers for a dashboard, under keys that never change during a job.
 
-        docs/reference/operations.md lists them. Call it between steps, on any rank. It waits for no
+        docs/reference/run_log.md lists them. Call it between steps, on any rank. It waits for no
         device. The dict is empty if parameters are sharded over different groups of ranks.
         """
         if self._watch is None:

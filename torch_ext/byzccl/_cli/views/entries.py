@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 Entry = dict[str, Any]
-"""One line of the log. `event` is its type, as docs/reference/operations.md lists them. `time` is
+"""One line of the log. `event` is its type, as docs/reference/run_log.md lists them. `time` is
 Unix time in seconds. NaN and infinity, which JSON lacks, are written as null."""
 
 

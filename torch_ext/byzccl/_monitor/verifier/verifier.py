@@ -238,7 +238,7 @@ class Verifier(Saving):
         return self._source.verified()
 
     def metrics(self) -> dict[str, float]:
-        """Returns finite numbers for a dashboard; docs/reference/operations.md lists them."""
+        """Returns finite numbers for a dashboard; docs/reference/run_log.md lists them."""
         return self._monitor.reporter.metrics()
 
     def state_dict(self) -> dict[str, Any]:
