@@ -1200,7 +1200,7 @@ def make_backend(
     options: BackendOptions,
 ) -> RobustBackend: ...
 def explain(
-    stack: Tensor,
+    stack: Tensor | list[Tensor],
     rule: Rule,
     own: int = -1,
     step: int = 0,

@@ -91,6 +91,28 @@ def test_views_and_values():
     by_itself(body)
 
 
+def test_a_list_is_read_in_place():
+    def body():
+        x = stack(sized(300_001, 20_001)).cuda()
+        rows = [row.clone() for row in x]
+        for rule in ("krum(f=2)", "median", "centered_clipping(tau=1)"):
+            given = {"previous": x[0], "participating": [i != 1 for i in range(N)]}
+            for options in ({}, given):
+                wanted = byzccl.aggregate(x, rule, **options)
+                assert torch.equal(byzccl.aggregate(rows, rule, **options), wanted), rule
+        strided = [row[::2] for row in rows]
+        assert torch.equal(byzccl.aggregate(strided, "median"), byzccl.aggregate(x, "median")[::2])
+        excluded = byzccl.explain(x, "krum(f=2)").excluded
+
+        torch.cuda.reset_peak_memory_stats()
+        held = torch.cuda.memory_allocated()
+        byzccl.aggregate(rows, "krum(f=2)")
+        assert byzccl.explain(rows, "krum(f=2)").excluded == excluded
+        assert torch.cuda.max_memory_allocated() - held < x.nbytes / 2
+
+    by_itself(body)
+
+
 def test_nothing_synchronises():
     """The calls return while the stream is held."""
 

@@ -234,9 +234,10 @@ def aggregate(
       of torch.compile.
 
     Vectors are float32, float16, bfloat16 or float64, on the CPU or a CUDA device. NaN and Inf are
-    data and never raise. A stack is read in place. On the CPU, so are contiguous tensors and
-    entries, except in a traced graph; everything else is copied once. On a CUDA device the work is
-    enqueued on the current stream, only `rescale` synchronises, and a CUDA graph may capture it.
+    data and never raise. A stack is read in place. Outside a traced graph, so is a list of
+    contiguous tensors, and on the CPU their entries; everything else is copied once. On a CUDA
+    device the work is enqueued on the current stream, only `rescale` synchronises, and a CUDA graph
+    may capture it.
 
     n is at most 256. On the CPU and without a pre-aggregation, it is at most 4,096 for mean, the
     coordinate-wise rules, guarded_mean, clipped_mean, krum, multi_krum and geometric_median.
@@ -395,12 +396,12 @@ def explain(
     floats, parts = floats.scaled(factors), list(map(scaled, parts, factors))
     some, there, cap = counted or (None, None, WEIGHT_CAP)
     some = some or []
-    if floats.are_separate():
+    if floats.are_separate() and floats.are_plain():
         raw = _C.explain_entries(*floats.separate(), core, index, number, parts, some, there, cap)
     else:
-        rows = floats.stack.detach()
+        rows = floats.parts[0] if floats.are_separate() else floats.stack.detach()
         found = _C.explain(rows, core, index, number, floats.joined(parts), some, there, cap)
-        if rows.is_cuda and taken is None:
+        if rows[0].is_cuda and taken is None:
             return report.later(found.read)
         raw = found.read()
     return report.read(raw) if taken is None else _renumbered(report.read(raw), *taken)

@@ -86,16 +86,22 @@ class Vectors(NamedTuple):
             dtype = torch.promote_types(dtype, entry.dtype)
         return dtype
 
+    def _plain_device(self) -> str | None:
+        """Returns the type of the device, unless the tensors are traced or of a subclass."""
+        if is_traced():
+            return None
+        first = self.parts[0] if isinstance(self.parts[0], torch.Tensor) else self.parts[0][0]
+        return first.device.type if type(first) in (torch.Tensor, torch.nn.Parameter) else None
+
     def are_plain(self) -> bool:
         """Returns whether the elements are in host memory, and no graph is being traced."""
-        if is_traced():
-            return False
-        first = self.parts[0] if isinstance(self.parts[0], torch.Tensor) else self.parts[0][0]
-        return type(first) in (torch.Tensor, torch.nn.Parameter) and first.is_cpu
+        return self._plain_device() == "cpu"
 
     def are_separate(self) -> bool:
         """Returns whether the vectors are several tensors that the core can read in place."""
-        return (self.entries is not None or isinstance(self.parts[0], list)) and self.are_plain()
+        if self.entries is not None:
+            return self.are_plain()
+        return isinstance(self.parts[0], list) and self._plain_device() in ("cpu", "cuda")
 
     def separate(self) -> tuple[list[torch.Tensor], int]:
         """Returns the n rows of each part in one list, and n."""

@@ -12,6 +12,7 @@
 #include <optional>
 #include <string>
 #include <utility>
+#include <variant>
 #include <vector>
 
 #include "torch_ext/csrc/tensor/local_call.hpp"
@@ -26,17 +27,17 @@ struct UnreadReport {
   std::function<Report()> read;
 };
 
-UnreadReport explain(const at::Tensor& stack, const Rule& rule, std::int64_t own, std::int64_t step,
+using Stack = std::variant<at::Tensor, std::vector<at::Tensor>>;
+
+UnreadReport explain(const Stack& stack, const Rule& rule, std::int64_t own, std::int64_t step,
                      const std::optional<at::Tensor>& previous, std::vector<double> weights,
                      std::optional<std::vector<std::int64_t>> participating, double weight_cap) {
   const CallerArguments arguments{
       own, step, previous, std::move(weights), std::move(participating), weight_cap};
-  if (stack.is_cuda()) {
-    check_devices(stack, arguments);
-    return {cuda_part(stack.device()).explain(stack, rule, arguments)};
-  }
-  check_device(stack, "stack", at::kCPU);
-  const LocalCall call(stack, rule, arguments);
+  const auto call =
+      std::visit([&](const auto& each) { return LocalCall(each, rule, arguments); }, stack);
+  if (call.like.is_cuda()) return {cuda_part(call.device()).explain(call, rule)};
+  check_device(call.like, "stack", at::kCPU);
   follow_torch_threads();
   const auto& [owner, x, d, dtype] = call.rows;
   return {[report = byzccl::explain(x, d, dtype, rule, nullptr, call.caller)] { return report; }};

@@ -12,16 +12,11 @@
 
 namespace byzccl::torch {
 
-void check_devices(const at::Tensor& stack, const CallerArguments& arguments) {
-  const auto& previous = arguments.previous;
+void check_call(const at::Tensor& stack, const Rule& rule, const CallerArguments& arguments) {
+  const auto& [own, step, previous, weights, participating, cap] = arguments;
   BYZCCL_CHECK(!previous || previous->device() == stack.device(),
                "previous must be on the stack's device, ", stack.device().str(), ", is on ",
                previous->device().str());
-}
-
-void check_call(const at::Tensor& stack, const Rule& rule, const CallerArguments& arguments) {
-  const auto& [own, step, previous, weights, participating, cap] = arguments;
-  check_devices(stack, arguments);
   BYZCCL_CHECK(stack.dim() >= 1, "stack must be [n, ...], got a tensor without dimensions");
   BYZCCL_CHECK(step >= 0, "step must not be negative, got ", step);
   dtype_of(stack.scalar_type());  // throws for an unsupported dtype
@@ -61,10 +56,31 @@ std::vector<Vote> votes_of(std::size_t n, const CallerArguments& arguments) {
   return votes;
 }
 
+/// Returns a view that repeats the first tensor, which stands for their stack in all checks.
+at::Tensor like_stack_of(at::TensorList list) {
+  std::vector<std::int64_t> sizes = list.at(0).sizes().vec();
+  sizes.insert(sizes.begin(), std::ssize(list));
+  return list[0].expand(sizes);
+}
+
 }  // namespace
 
 LocalCall::LocalCall(const at::Tensor& stack, const Rule& rule, const CallerArguments& arguments)
-    : rows((check_call(stack, rule, arguments), stack)), votes(votes_of(rows.x.size(), arguments)) {
+    : like(stack), rows((check_call(like, rule, arguments), stack)) {
+  take(rule, arguments);
+}
+
+LocalCall::LocalCall(at::TensorList list, const Rule& rule, const CallerArguments& arguments)
+    : like(like_stack_of(list)), rows((check_call(like, rule, arguments), list)) {
+  take(rule, arguments);
+}
+
+at::Tensor LocalCall::empty_vector() const {
+  return at::empty(like.sizes().slice(1), like.options());
+}
+
+void LocalCall::take(const Rule& rule, const CallerArguments& arguments) {
+  votes = votes_of(rows.x.size(), arguments);
   caller.own = static_cast<int>(arguments.own);
   caller.step = arguments.step;
   caller.votes = votes;
@@ -82,27 +98,15 @@ void aggregate_entries(at::TensorList rows, std::int64_t n, at::TensorList previ
   const std::size_t entries = rows.size() / n;
   BYZCCL_CHECK(previous.empty() || previous.size() == entries, "previous must have ", entries,
                " entries, got ", previous.size());
-  std::vector<at::Tensor> flat(rows.size());
-  std::vector<const void*> x(rows.size());
   std::vector<LocalCall> calls;
   calls.reserve(entries);
   std::vector<Segment> segments;
   for (std::size_t entry = 0, first = 0; entry < entries; ++entry, first += n) {
-    const at::Tensor& like = rows[first];
-    for (std::size_t i = first; i < first + n; ++i) {
-      check_device(rows[i], "a row", at::kCPU);
-      BYZCCL_CHECK(rows[i].scalar_type() == like.scalar_type() && rows[i].sizes() == like.sizes(),
-                   "all rows must have the same dtype and shape");
-      flat[i] = rows[i].contiguous().resolve_neg();
-      x[i] = flat[i].const_data_ptr();
-    }
-    // A view that repeats the first row stands for the stack in all checks.
-    std::vector<std::int64_t> sizes = like.sizes().vec();
-    sizes.insert(sizes.begin(), n);
+    check_device(rows[first], "a row", at::kCPU);
     if (!previous.empty()) arguments.previous = previous[entry];
-    const LocalCall& call = calls.emplace_back(flat[first].expand(sizes), rule, arguments);
-    if (out != nullptr) out->push_back(at::empty(like.sizes(), like.options()));
-    segments.push_back({std::span(x).subspan(first, n), call.rows.d, call.rows.dtype,
+    const LocalCall& call = calls.emplace_back(rows.slice(first, n), rule, arguments);
+    if (out != nullptr) out->push_back(call.empty_vector());
+    segments.push_back({call.rows.x, call.rows.d, call.rows.dtype,
                         out != nullptr ? out->back().mutable_data_ptr() : nullptr,
                         call.caller.previous});
   }

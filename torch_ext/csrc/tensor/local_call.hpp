@@ -25,9 +25,6 @@ struct CallerArguments {
   double weight_cap = kWeightCap;
 };
 
-/// @throws InvalidArgument unless the stack and its arguments are on the same device
-void check_devices(const at::Tensor& stack, const CallerArguments& arguments);
-
 /// Runs the checks that need only devices, dtypes and shapes.
 /// @throws InvalidArgument
 void check_call(const at::Tensor& stack, const Rule& rule, const CallerArguments& arguments);
@@ -36,11 +33,21 @@ void check_call(const at::Tensor& stack, const Rule& rule, const CallerArguments
 struct LocalCall {
   /// @throws InvalidArgument
   LocalCall(const at::Tensor& stack, const Rule& rule, const CallerArguments& arguments);
+  /// Takes the rows of the stack as a list, and reads contiguous ones in place.
+  LocalCall(at::TensorList list, const Rule& rule, const CallerArguments& arguments);
 
+  /// Allocates a tensor like one vector.
+  at::Tensor empty_vector() const;
+  at::Device device() const { return like.device(); }
+
+  at::Tensor like;  ///< It has the stack's device, dtype and shape.
   StackRows rows;
   at::Tensor previous;      ///< what caller.previous points into
   std::vector<Vote> votes;  ///< backs caller.votes; empty: all vectors count equally
   Caller caller;
+
+ private:
+  void take(const Rule& rule, const CallerArguments& arguments);
 };
 
 /// Applies a rule to n vectors that each consist of several CPU tensors, their entries. Contiguous

@@ -57,27 +57,23 @@ void use_torch_memory() {
 
 class LinkedCudaPart final : public CudaPart {
  public:
-  at::Tensor aggregate(const at::Tensor& stack, const Rule& rule,
-                       const CallerArguments& arguments) const override {
-    const c10::cuda::CUDAGuard guard(stack.device());
-    const LocalCall call(stack, rule, arguments);
+  at::Tensor aggregate(const LocalCall& call, const Rule& rule) const override {
+    const c10::cuda::CUDAGuard guard(call.device());
     use_torch_memory();
-    at::Tensor out = at::empty(stack.sizes().slice(1), stack.options());
+    at::Tensor out = call.empty_vector();
     const auto& [owner, x, d, dtype] = call.rows;
     cuda::aggregate(x, d, dtype, rule, out.mutable_data_ptr(), c10::cuda::getCurrentCUDAStream(),
                     call.caller);
     return out;
   }
 
-  std::function<Report()> explain(const at::Tensor& stack, const Rule& rule,
-                                  const CallerArguments& arguments) const override {
-    const c10::cuda::CUDAGuard guard(stack.device());
-    const LocalCall call(stack, rule, arguments);
+  std::function<Report()> explain(const LocalCall& call, const Rule& rule) const override {
+    const c10::cuda::CUDAGuard guard(call.device());
     use_torch_memory();
     const auto& [owner, x, d, dtype] = call.rows;
     const cuda::Explained explained =
         cuda::explain(x, d, dtype, rule, nullptr, c10::cuda::getCurrentCUDAStream(), call.caller);
-    return [explained, device = stack.device()] {
+    return [explained, device = call.device()] {
       const c10::cuda::CUDAGuard reading_guard(device);
       return explained.read();
     };

@@ -42,14 +42,12 @@ class CudaPart {
  public:
   virtual ~CudaPart() = default;
 
-  /// The aggregate of a stack [n, ...], on its device's current stream; nothing synchronises.
+  /// The aggregate of the vectors, on their device's current stream; nothing synchronises.
   /// @throws InvalidArgument, CudaError
-  virtual at::Tensor aggregate(const at::Tensor& stack, const Rule& rule,
-                               const CallerArguments& arguments) const = 0;
+  virtual at::Tensor aggregate(const LocalCall& call, const Rule& rule) const = 0;
   /// Like aggregate(), but returns a function that reads the report. Any thread may call that
   /// function, and only it blocks.
-  virtual std::function<Report()> explain(const at::Tensor& stack, const Rule& rule,
-                                          const CallerArguments& arguments) const = 0;
+  virtual std::function<Report()> explain(const LocalCall& call, const Rule& rule) const = 0;
   /// byzccl::digests of vectors on a device, in the order of its current stream. Waits for it.
   virtual std::vector<std::uint64_t> digests(std::span<const VectorView> vectors,
                                              at::Device device) const = 0;

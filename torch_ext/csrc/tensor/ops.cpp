@@ -62,8 +62,8 @@ at::Tensor aggregate_cpu(const at::Tensor& stack, const Rule& rule,
 
 at::Tensor aggregate_cuda(const at::Tensor& stack, const Rule& rule,
                           const CallerArguments& arguments) {
-  check_devices(stack, arguments);
-  return cuda_part(stack.device()).aggregate(stack, rule, arguments);
+  const LocalCall call(stack, rule, arguments);
+  return cuda_part(call.device()).aggregate(call, rule);
 }
 
 at::Tensor aggregate_meta(const at::Tensor& stack, const Rule& rule,
@@ -94,6 +94,23 @@ std::vector<at::Tensor> aggregate_entries_cpu(at::TensorList rows, std::int64_t 
                       arguments_of(own, step, {}, weights, participating, weight_cap), &out,
                       nullptr);
     return out;
+  });
+}
+
+/// The kernels take one pointer for each vector, so there must be one entry.
+std::vector<at::Tensor> aggregate_entries_cuda(at::TensorList rows, std::int64_t n,
+                                               std::string_view rule_text, std::int64_t own,
+                                               std::int64_t step, at::TensorList previous,
+                                               const Numbers& weights, const Indices& participating,
+                                               double weight_cap) {
+  return as_value_error([&] {
+    BYZCCL_CHECK(n >= 1 && std::ssize(rows) == n && previous.size() <= 1,
+                 "on a CUDA device, a vector must have one entry");
+    const Rule rule = Rule::parse(rule_text);
+    CallerArguments arguments = arguments_of(own, step, {}, weights, participating, weight_cap);
+    if (!previous.empty()) arguments.previous = previous[0];
+    const LocalCall call(rows, rule, arguments);
+    return std::vector{cuda_part(call.device()).aggregate(call, rule)};
   });
 }
 
@@ -216,6 +233,7 @@ TORCH_LIBRARY_IMPL(byzccl, CPU, m) {
 
 TORCH_LIBRARY_IMPL(byzccl, CUDA, m) {
   m.impl("aggregate", &ops::aggregate_with<ops::aggregate_cuda>);
+  m.impl("_aggregate_entries", &ops::aggregate_entries_cuda);
   m.impl("pre_aggregate", &ops::pre_aggregate_cuda);
 }
 

@@ -52,7 +52,8 @@ StackRows::StackRows(const at::Tensor& stack) {
   BYZCCL_CHECK(stack.size(0) >= 1, "stack must be [n, ...] with n >= 1, got n = 0");
   dtype = dtype_of(stack.scalar_type());
   const bool rows_are_flat = !stack.is_neg() && stack.select(0, 0).is_contiguous();
-  owner = rows_are_flat ? stack : at::empty_like(stack, at::MemoryFormat::Contiguous).copy_(stack);
+  const at::Tensor& owner = owners.emplace_back(
+      rows_are_flat ? stack : at::empty_like(stack, at::MemoryFormat::Contiguous).copy_(stack));
 
   const std::int64_t n = owner.size(0);
   d = owner.numel() / n;
@@ -60,6 +61,16 @@ StackRows::StackRows(const at::Tensor& stack) {
   const std::int64_t stride = owner.stride(0) * static_cast<std::int64_t>(size_of(dtype));
   x.reserve(static_cast<std::size_t>(n));
   for (std::int64_t i = 0; i < n; ++i) x.push_back(first + i * stride);
+}
+
+StackRows::StackRows(at::TensorList list)
+    : d(list.at(0).numel()), dtype(dtype_of(list[0].scalar_type())) {
+  for (const at::Tensor& row : list) {
+    check_device(row, "a row", list[0].device());
+    BYZCCL_CHECK(row.scalar_type() == list[0].scalar_type() && row.sizes() == list[0].sizes(),
+                 "all rows must have the same dtype and shape");
+    x.push_back(owners.emplace_back(row.contiguous().resolve_neg()).const_data_ptr());
+  }
 }
 
 void follow_torch_threads() { set_threads(std::max(1, at::get_num_threads())); }

@@ -23,12 +23,14 @@ void check_device(const at::Tensor& tensor, std::string_view name, at::Device de
 /// @throws InvalidArgument unless `tensor` is dense, contiguous, on `device` and of a known dtype
 void check_flat(const at::Tensor& tensor, std::string_view name, at::Device device);
 
-/// The n vectors of a stack [n, ...].
+/// The n vectors of a stack [n, ...], or of a list of n tensors.
 struct StackRows {
   explicit StackRows(const at::Tensor& stack);
+  /// @throws InvalidArgument unless all have one device, dtype and shape
+  explicit StackRows(at::TensorList list);
 
-  at::Tensor owner;            ///< the stack, or a copy of it if a row is not contiguous
-  std::vector<const void*> x;  ///< [n]
+  std::vector<at::Tensor> owners;  ///< the tensors, or copies of those that are not contiguous
+  std::vector<const void*> x;      ///< [n]
   std::int64_t d = 0;
   DType dtype = DType::kFloat32;
 };
