@@ -21,6 +21,7 @@ from torch.utils.checkpoint import checkpoint
 import byzccl
 from byzccl._torch.fsdp import parameter_groups
 from byzccl._torch.optim import StepHooks
+from byzccl._torch.requirements import require
 from ranks import on_ranks
 
 pytestmark = pytest.mark.fresh_ranks  # The tests inspect torch's global state.
@@ -142,3 +143,11 @@ def test_another_thread_trains_during_a_probe():
         cached = other.weight
         assert outcomes(robust.probe(loss, batch(0))) == ["healthy"] * 2
     assert seen == {(6, "CheckpointFunctionBackward", True)}
+
+
+def test_the_error_says_which_side_is_too_old(monkeypatch):
+    with pytest.raises(ImportError, match="Upgrade byzccl"):
+        require(torch, "no_such_name")
+    monkeypatch.setattr(torch, "__version__", "2.9.1+cpu")
+    with pytest.raises(ImportError, match=r"torch 2\.9\.1\+cpu is too old .* to 2\.11\.0"):
+        require(torch, "no_such_name")

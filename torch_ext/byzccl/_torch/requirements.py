@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """The error for a version of torch or of a framework that lacks a private name."""
 
+import sys
 from contextlib import suppress
 from importlib import metadata
 from operator import attrgetter
@@ -40,8 +41,8 @@ def require(owner: object, names: str, package: str = "torch") -> None:
 
 def unsupported_version(package: str, lack: str) -> UnsupportedVersion:
     """Returns the error, which says whether that package or byzccl is too old."""
-    try:
-        installed = metadata.version(package)
+    try:  # The module's own version also names the build, such as +cu132.
+        installed = getattr(sys.modules.get(package), "__version__", 0) or metadata.version(package)
     except metadata.PackageNotFoundError:
         return UnsupportedVersion(f"byzccl does not support this {package}, because {lack}")
     oldest = OLDEST.get(package, "0")
