@@ -176,7 +176,7 @@ TEST_CASE("A later file makes a checkpoint neither newer nor cleaner") {
   job.save("step_15/model", 1150);
   job.save("step_5/scores", 1160);
   CHECK(job.choice({.allow_unchecked = true}) == "step_15");
-  CHECK(job.deletable(1) == std::vector<std::string>{});
+  CHECK(job.deletable(1).empty());
   job.save("step_18/model", 1180);
   CHECK(job.deletable(1) == std::vector<std::string>{"step_15", "step_5"});
   job.check(20, 10, 1100);

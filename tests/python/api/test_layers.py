@@ -212,7 +212,6 @@ def test_only_the_boundary_patches_or_searches_the_process():
     # The lab owns its processes. Under torchft, only a program that passes no model is searched.
     assert {name for name in found if part(name) != "lab"} == {
         "byzccl.integrations._torchft.counts",
-        "byzccl._monitor.sources.saves",  # Only its callers tell a load from a save.
         "byzccl._base.interrupts",  # It reads the traceback of an exception.
         "byzccl.backend._sums",  # Only DeepSpeed's frame tells where its padding lies.
         "byzccl.integrations.flower",  # Only its callers tell that a wrapper promises privacy.

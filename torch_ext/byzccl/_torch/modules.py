@@ -125,5 +125,10 @@ def count_modules_of(package: str, model: torch.nn.Module | None) -> int:
     if not bases:
         return 0
     derived = {kind for kind in kinds if not bases.isdisjoint(kind.__mro__)}
-    found = gc.get_referrers(*derived) if model is None else model.modules()
+    found = modules_of(derived) if model is None else model.modules()
     return sum(type(each) in derived for each in found)
+
+
+def modules_of(kinds: Set[type]) -> list[torch.nn.Module]:
+    """Searches the process for a few classes, several times faster than instances_of()."""
+    return [each for each in gc.get_referrers(*kinds) if type(each) in kinds]

@@ -22,7 +22,6 @@ from byzccl._messages import say
 from byzccl._monitor.job import Job, Reductions
 from byzccl._monitor.monitor import Monitor
 from byzccl._monitor.saved import Saved, optional_count
-from byzccl._monitor.saving import Saving
 from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.lasting_gradients import LastingGradients
@@ -34,6 +33,7 @@ from byzccl._monitor.verifier.confirmation import Confirmation
 from byzccl._monitor.verifier.meetings import Meetings
 from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
 from byzccl._monitor.verifier.other_groups import OtherGroups
+from byzccl._monitor.verifier.saving import Saving
 from byzccl._monitor.verifier.stalls import Stalls
 from byzccl._monitor.verifier.verified import Verified
 from byzccl._monitor.verifier.watched import WatchedChecks

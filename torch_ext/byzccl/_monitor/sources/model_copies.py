@@ -6,12 +6,12 @@ A copy is often older than the monitor, so no hook can have seen it. Only the co
 
 from __future__ import annotations
 
-import gc
 import weakref
 
 import torch
 
 from byzccl._base.interrupts import tolerating_errors
+from byzccl._torch.modules import modules_of
 from byzccl._torch.tensors import without_torch_function
 
 
@@ -43,7 +43,7 @@ class ModelCopies:
         for model in map(_unwrapped, roots if is_due or self._looks.bit_count() == 1 else ()):
             # FSDP2 gives each module a subclass of its own.
             kind = next(x for x in type(model).__mro__ if not x.__name__.startswith("FSDP"))
-            kinds, layout = [kind, *kind.__subclasses__()], _layout(model)
-            for each in gc.get_referrers(*kinds) if layout else ():
-                if type(each) in kinds and each is not model and _layout(each) == layout:
+            layout = _layout(model)
+            for each in modules_of({kind, *kind.__subclasses__()}) if layout else ():
+                if each is not model and _layout(each) == layout:
                     self._found[id(each)] = each

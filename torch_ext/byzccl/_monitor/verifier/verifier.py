@@ -34,7 +34,6 @@ from byzccl._monitor.findings import NotCovered, Notice
 from byzccl._monitor.model import WeakModel
 from byzccl._monitor.monitor import Monitor, Step
 from byzccl._monitor.nesting import Nesting
-from byzccl._monitor.saving import Saving
 from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.kept_sums import KeptSums
@@ -45,6 +44,7 @@ from byzccl._monitor.verifier.meetings import Meetings
 from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
 from byzccl._monitor.verifier.observed_replicas import ObservedReplicas
 from byzccl._monitor.verifier.resumption import Resumption
+from byzccl._monitor.verifier.saving import Saving
 from byzccl._monitor.verifier.skipped_updates import SkippedUpdates
 from byzccl._monitor.verifier.stalls import ObservedStalls
 from byzccl._monitor.verifier.steps import StepEnd, Steps
