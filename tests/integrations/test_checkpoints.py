@@ -60,7 +60,7 @@ def trainer_of(folder, steps, events, **arguments):
                 act(model.layer.weight, args.process_index)
 
         def on_save(self, args, state, control, **event):
-            # list_checkpoints() dates a folder by its last file, which must precede the next check.
+            # All files of a checkpoint must precede the next check.
             trainer.accelerator.wait_for_everyone()
 
     trainer.add_callback(Events())
