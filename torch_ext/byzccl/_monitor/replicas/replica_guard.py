@@ -197,7 +197,8 @@ class ReplicaGuard(ModelReplicas):
         own, parameters = set(map(id, parameters_of(optimizer))), self._model().parameters
         if stepped := [each for each in self._stand_ins().values() if id(each) in own]:
             reduced = _readable((k, x) for k, x in parameters.items() if k in self._reduced)
-            for index in _C.find_alike(stepped, [*reduced.values()]):
+            values = [x for x in map(values_of, stepped) if x is not None]  # Each one has values.
+            for index in _C.find_alike(values, [*reduced.values()]):
                 self._alike[stepped[index]] = None
 
     def _held(self, monitor: Monitor) -> dict[str, Held]:
