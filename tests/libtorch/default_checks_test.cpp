@@ -30,6 +30,7 @@ struct Trained {
   at::Tensor gradient;
   std::vector<std::string> warnings;
   std::int64_t checks = 0;
+  bool has_skipped = false;
 };
 
 std::vector<Trained> train(int rank_without_memory) {
@@ -53,6 +54,7 @@ std::vector<Trained> train(int rank_without_memory) {
     }
     trained.gradient = weight.grad();
     trained.checks = replica.verified().steps;
+    trained.has_skipped = replica.verified().skipped.contains("aten::erf");
     return trained;
   };
   std::array ranks{std::async(std::launch::async, loop, 0), std::async(std::launch::async, loop, 1),
@@ -60,19 +62,16 @@ std::vector<Trained> train(int rank_without_memory) {
   return {ranks[0].get(), ranks[1].get(), ranks[2].get()};
 }
 
-TEST_CASE("a default check that lacks memory on one rank ends the checks on all") {
+TEST_CASE("a default check that lacks memory on one rank skips that call, and the checks go on") {
   ::torch::Library faults(::torch::Library::IMPL, "aten", c10::DispatchKey::BackendSelect, "", 0);
   faults.impl("erf", ::torch::CppFunction::makeFromBoxedFunction<&scarce_erf>());
   const std::vector<Trained> healthy = train(-1), scarce = train(1);
   for (int rank = 0; rank < 3; ++rank) {
     CHECK((healthy[rank].checks == 2 && healthy[rank].warnings.empty()));
-    CHECK(scarce[rank].checks == 1);
+    CHECK((scarce[rank].checks == 2 && scarce[rank].warnings.empty()));
     CHECK(scarce[rank].gradient.equal(healthy[rank].gradient));
-    CHECK(scarce[rank].warnings.size() == (rank == 0 ? 1U : 0U));
+    CHECK(scarce[rank].has_skipped == (rank == 1));
   }
-  REQUIRE(!scarce[0].warnings.empty());
-  CHECK(scarce[0].warnings[0].find("on rank 1, the check of aten::erf has lacked memory") !=
-        std::string::npos);
 }
 
 }  // namespace
