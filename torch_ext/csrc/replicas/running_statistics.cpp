@@ -260,10 +260,10 @@ void RunningStatistics::undo_damage(const Buffers& buffers, bool may_have_loaded
 }
 
 std::optional<std::int64_t> RunningStatistics::take_news() {
-  constexpr std::int64_t kMostSingleNews = 100;  // Beyond these, they come as the number doubles.
+  constexpr std::int64_t kMostSingleNews = 100;  // Later warnings come when the count doubles.
   std::int64_t undone = 0;
   for (const Layers& each : groups_) undone = std::max(undone, each.undone());
-  told_ = std::min(told_, undone);  // Other layers count anew.
+  told_ = std::min(told_, undone);  // The count restarts if the model's layers change.
   if (undone == told_ || (told_ >= kMostSingleNews && undone < 2 * told_)) return std::nullopt;
   return told_ = undone;
 }

@@ -46,7 +46,7 @@ class RunningStatistics {
   ///                         has, they may have any finite size.
   void undo_damage(const Buffers& buffers, bool may_have_loaded);
   /// Returns the number of undone passes so far, if it has grown and is due for the warning
-  /// "statistics-restored". A device tells of a pass only when it has run it.
+  /// "statistics-restored". A pass counts only after the device has run it.
   std::optional<std::int64_t> take_news();
   /// Whether a layer has run again since then, as it does under activation checkpointing. BatchNorm
   /// then changes the version of its counter, but not of its statistics, as a load would.

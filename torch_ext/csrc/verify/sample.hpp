@@ -33,8 +33,8 @@ class Sample {
   at::Tensor cut(const at::Tensor& x) const;
 
   Call call_;
-  std::size_t length_ = 1;             // of the training's lists
-  std::vector<std::int64_t> entries_;  // their indices
+  std::size_t length_ = 1;             // the length of each list in the original call
+  std::vector<std::int64_t> entries_;  // the indices of the sampled tensors in those lists
   at::Tensor partial_;                 // the last entry, if only a range of it is taken
   std::int64_t first_ = 0, count_ = 0;
   double share_ = 0;
