@@ -21,6 +21,13 @@
 
 namespace byzccl::kernels {
 
+/// The factors of clip or arc for the first `count` vectors, in device memory; null: none. Each
+/// product is rounded to the compute type. A negative factor makes its vector not finite.
+struct Scales {
+  const double* factors = nullptr;
+  int count = 0;
+};
+
 /// Vectors in device memory. They need only be aligned to the size of an element.
 struct Vectors {
   /// A host array of n device pointers, followed by the previous output's if a row of W or D uses
@@ -28,6 +35,7 @@ struct Vectors {
   std::span<const void* const> x;
   std::int64_t columns = 0;
   DType dtype = DType::kFloat32;
+  Scales scales = {};  ///< only for pairwise_distances()
 };
 
 /// Rows of y = W x that kernels compute, in the compute type: float64 for float64 vectors, else
@@ -141,10 +149,10 @@ void list_selected(const Plan& plan, const rules::Decision& decision, bool has_p
 void list_formed(const Plan& plan, const double* scales, bool has_previous, void* mixes,
                  cudaStream_t stream);
 
-/// Computes the listed rows over columns [first_column, first_column + y.columns) into y. It skips
-/// absent rows and copies of a single vector unless `every` is set; absent rows are then +inf.
+/// Computes the listed rows over columns [first_column, first_column + y.columns) into y. Absent
+/// rows are +inf.
 void form_rows(const Vectors& vectors, std::int64_t first_column, const void* mixes, int rows,
-               bool every, const Formed& y, cudaStream_t stream);
+               const Formed& y, cudaStream_t stream);
 
 // -------------------------------------------------------------------------------------------------
 // combiners
@@ -163,23 +171,28 @@ void wide_sum(const Vectors& vectors, const void* mixes, const rules::Outcome* o
 void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void* out,
                   cudaStream_t stream);
 
-/// Applies `window` to each sorted column, writes out [first_column, first_column + y.columns), and
-/// adds to outcome->nan_columns.
+/// Applies `window` to each sorted column, writes out [vectors.columns], and adds to
+/// outcome->nan_columns.
 ///
-/// @param mixes  the rows of W, from which form_rows() has filled y. If each is absent or a copy of
-///               a vector, y.data may be null. If `mixes` is null, the rows are the vectors, y.data
-///               must be null, and the outcome's decision is not read
-void combine_columns(const Vectors& vectors, std::int64_t first_column, const Window& window,
-                     const void* mixes, const Formed& y, rules::Outcome* outcome, void* out,
-                     cudaStream_t stream);
+/// @param mixes   the rows of W, each absent or a copy of a vector. If it is null, the rows are the
+///                vectors, and the outcome's decision is not read
+/// @param chosen  if it is set, the kernel uses this window instead, which an earlier kernel has
+///                written. It requires `mixes`
+void combine_columns(const Vectors& vectors, const Window& window, const void* mixes,
+                     rules::Outcome* outcome, void* out, cudaStream_t stream,
+                     const Window* chosen = nullptr);
 
 /// The maximum number of rows, and of vectors, that combine_mixes() supports.
 inline constexpr int kMaxMixed = 16;
 
-/// Writes out [vectors.columns] like combine_columns(), but reads the vectors only once and does
-/// not need form_rows().
+/// Acts as combine_columns() for any rows of W, and reads the vectors only once.
 void combine_mixes(const Vectors& vectors, const Window& window, const void* mixes,
                    rules::Outcome* outcome, void* out, cudaStream_t stream);
+
+/// The same for more vectors. `scratch` has many_mixes_scratch_bytes(), and is 16-byte aligned.
+std::size_t many_mixes_scratch_bytes();
+void combine_many_mixes(const Vectors& vectors, const Plan& plan, const rules::Decision& decision,
+                        const void* mixes, void* scratch, void* out, cudaStream_t stream);
 
 // -------------------------------------------------------------------------------------------------
 // previous outputs

@@ -56,7 +56,7 @@ void scale_voters(const CountedVotes& votes, const Plan& plan, double* norms,
                   const rules::Decision& decision, cudaStream_t stream);
 
 /// The bytes of scratch that centre_of_voters() needs, 8-byte aligned.
-std::size_t centre_scratch_bytes();
+std::size_t centre_scratch_bytes(int n);
 
 /// Writes centre [columns] for a rule that needs one: Plan::window over the columns of the vectors
 /// that participate, or of all n if those are too few.

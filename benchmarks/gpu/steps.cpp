@@ -178,7 +178,7 @@ class Measuring {
     const Window window = case_.plan().window;
     const Memory outcome = zeros(sizeof(rules::Outcome), stream_);
     measure({columns_need(case_, n_, n_)}, [&] {
-      kernels::combine_columns(vectors_, 0, window, nullptr, {nullptr, 0, case_.d},
+      kernels::combine_columns(vectors_, window, nullptr,
                                static_cast<rules::Outcome*>(outcome.get()), out_, stream_);
     });
   }

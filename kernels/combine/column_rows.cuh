@@ -5,8 +5,8 @@
 
 #include <byzccl/rule.hpp>
 #include <byzccl/rules/decision.hpp>
-#include <type_traits>
 
+#include "kernels/combine/column_block.cuh"
 #include "kernels/combine/mixes.cuh"
 #include "kernels/device/column_words.cuh"
 #include "kernels/device/flag.cuh"
@@ -17,12 +17,10 @@ namespace byzccl::kernels {
 /// The arguments of a coordinate-wise kernel, apart from the vectors.
 struct ColumnJob {
   Window window;
-  std::int64_t first_column = 0;  ///< offset into the vectors and the output
   std::int64_t columns = 0;
-  const Mix* mixes = nullptr;    ///< null: the rows are the vectors
-  int vectors = 0;               ///< number of input vectors, if the kernel forms the rows
-  const void* formed = nullptr;  ///< [rows, stride] of the compute type, at first_column
-  std::int64_t stride = 0;
+  const Mix* mixes = nullptr;   ///< null: the rows are the vectors
+  int vectors = 0;              ///< number of input vectors, if the kernel forms the rows
+  const void* terms = nullptr;  ///< for SummedRows
   rules::Outcome* outcome = nullptr;
   bool is_aligned = false;  ///< the rows are the vectors, aligned for one load per thread and row
 };
@@ -31,50 +29,33 @@ struct ColumnJob {
 /// as hundreds of columns.
 inline constexpr std::int64_t kMaxMixingBlocks = 1024;
 
-/// The location of each row, if the rows are defined by a weight matrix.
-struct RowsFound {
-  const void* row[kMaxVectors];         ///< null: absent
-  std::uint8_t is_formed[kMaxVectors];  ///< the row is of the compute type
-  /// Count of rows that are absent, unaligned, or unlike the first in type.
-  unsigned long long odd;
-};
-
-/// Loads the rows for a sorting network of N inputs; N = 0 means any number.
-template <class T, class W, int V, int N>
+/// Loads a thread's V words of each row. The rows are the vectors, or copies of some of them.
+template <class T, class W, int V, int kNetwork>
 struct ColumnRows {
-  using C = Compute<T>;
   using Found = RowsFound;
+  using Block = ColumnBlock<W, kNetwork>;
+  static constexpr int N = Block::kRows;
+  static constexpr int kBlocks = kNetwork == kAnyRows ? Block::kBusyBlocks : Block::kBlocks;
   static constexpr int kWords = V;
   static constexpr int kColumns = V * W::kColumns;  ///< per thread
-  /// Whether a row may have a wider type than T. Two-column words are never used for formed rows.
-  static constexpr bool kMayBeWider = W::kColumns == 1 && !std::is_same_v<T, C>;
 
-  /// If the vectors are the rows and there are fewer than N, the table is padded with a repeated
-  /// row.
+  /// If the vectors are the rows, the table is padded with a repeated row.
   const RowTable<kMaxRows>& vectors;
   const ColumnJob& job;
   RowsFound& found;
+  int first_row = Block::first_row(job.window.rows);
 
   /// Fills `found` if there is a weight matrix. All threads of the block must call it.
   __device__ void find() const {
     if (job.mixes == nullptr) return;
     if (threadIdx.x == 0) found.odd = 0;
     __syncthreads();
-    const bool first_is_formed = !job.mixes[0].copies;
     for (int i = static_cast<int>(threadIdx.x); i < job.window.rows;
          i += static_cast<int>(blockDim.x)) {
       const Mix& mix = job.mixes[i];
-      const bool formed = !mix.copies;
-      const void* x =
-          formed ? static_cast<const void*>(static_cast<const C*>(job.formed) + i * job.stride)
-                 : static_cast<const T*>(vectors.x[mix.vector[0]]) + job.first_column;
-      if (mix.absent) x = nullptr;
+      const void* const x = mix.absent ? nullptr : vectors.x[mix.vector[0]];
       found.row[i] = x;
-      found.is_formed[i] = formed;
-      const bool aligned =
-          formed ? is_aligned<Pack<C, kColumns>>(x) : is_aligned<Pack<T, kColumns>>(x);
-      const bool same_type = std::is_same_v<T, C> || formed == first_is_formed;
-      if (x == nullptr || !aligned || !same_type) {
+      if (x == nullptr || !is_aligned<Pack<T, kColumns>>(x)) {
         DeviceCounter(found.odd).fetch_add(1, ::cuda::memory_order_relaxed);
       }
     }
@@ -86,23 +67,20 @@ struct ColumnRows {
   /// would wait for the previous one. `places` is the thread's scratch of N words, `stride` apart.
   __device__ void load(std::int64_t column, std::int64_t count, W* places, int stride,
                        W (&words)[V][N]) const {
+    const int rows = job.window.rows - first_row;
     if (count >= kColumns) {
-      const auto vector = [&](int i) { return vectors.x[i]; };
-      const std::int64_t first = job.first_column + column;
-      if (job.is_aligned) return load_together<T, true>(vector, first, words);
-      if (job.mixes == nullptr) return load_together<T, false>(vector, first, words);
-      const auto row = [&](int i) { return found.row[i < job.window.rows ? i : 0]; };
-      if constexpr (kMayBeWider) {
-        if (found.odd == 0 && found.is_formed[0]) return load_together<C, true>(row, column, words);
-      }
-      if (found.odd == 0) return load_together<T, true>(row, column, words);
+      const auto vector = [&](int i) { return vectors.x[first_row + i]; };
+      if (job.is_aligned) return load_together<true>(vector, column, words);
+      if (job.mixes == nullptr) return load_together<false>(vector, column, words);
+      const auto row = [&](int i) { return found.row[i < rows ? first_row + i : 0]; };
+      if (found.odd == 0) return load_together<true>(row, column, words);
     }
 #pragma unroll
     for (int v = 0; v < V; ++v) {
 #pragma unroll 1  // a rare path, so keep the code small
       for (int i = 0; i < N; ++i) {
-        places[i * stride] =
-            i < job.window.rows ? word(i, column + v * W::kColumns, count - v * W::kColumns) : W{};
+        const int at = v * W::kColumns;
+        places[i * stride] = i < rows ? word(first_row + i, column + at, count - at) : W{};
       }
 #pragma unroll
       for (int i = 0; i < N; ++i) words[v][i] = places[i * stride];
@@ -112,38 +90,30 @@ struct ColumnRows {
   /// Loads one word of row i, of any kind. Columns from `count` on are zero.
   __device__ W word(int i, std::int64_t column, std::int64_t count) const {
     W words[1] = {W::infinity()};
-    const void* const x = job.mixes != nullptr
-                              ? found.row[i]
-                              : static_cast<const T*>(vectors.x[i]) + job.first_column;
+    const void* const x = job.mixes != nullptr ? found.row[i] : vectors.x[i];
     if (x == nullptr) return words[0];
-    if constexpr (kMayBeWider) {
-      if (job.mixes != nullptr && found.is_formed[i]) {
-        make_words(kernels::load<C, 1>(static_cast<const C*>(x) + column, count), words);
-        return words[0];
-      }
-    }
     make_words(kernels::load<T, W::kColumns>(static_cast<const T*>(x) + column, count), words);
     return words[0];
   }
 
-  /// Loads elements of type X: all columns in one access if `whole`, else word by word and element
-  /// by element. All N loads are issued before the first is used, so `row` must repeat a row if
-  /// there are fewer than N.
-  template <class X, bool whole, class Row>
+  /// Loads all columns in one access if `whole`, else word by word and element by element. All N
+  /// loads are issued before the first is used, so `row` must repeat a row if there are fewer than
+  /// N.
+  template <bool whole, class Row>
   __device__ void load_together(const Row& row, std::int64_t column, W (&words)[V][N]) const {
     constexpr int kTogether = whole ? V : 1;  // words
     constexpr int kElements = kTogether * W::kColumns;
 #pragma unroll
     for (int first = 0; first < V; first += kTogether) {
-      Pack<X, kElements> elements[N];
+      Pack<T, kElements> elements[N];
 #pragma unroll
       for (int i = 0; i < N; ++i) {
-        const X* const x = static_cast<const X*>(row(i)) + column + first * W::kColumns;
+        const T* const x = static_cast<const T*>(row(i)) + column + first * W::kColumns;
         if constexpr (whole) {
-          elements[i] = load_whole<Pack<X, kElements>>(x);
+          elements[i] = load_whole<Pack<T, kElements>>(x);
         } else {
 #pragma unroll
-          for (int k = 0; k < kElements; ++k) elements[i].value[k] = load_whole<X>(x + k);
+          for (int k = 0; k < kElements; ++k) elements[i].value[k] = load_whole<T>(x + k);
         }
       }
 #if defined(__CUDA_ARCH__)

@@ -4,11 +4,11 @@
 //   rows  W x [rows, columns]   each element read once
 //   out   [columns]             T
 //
-// A thread takes V words W of one or two columns each. Up to 64 rows it sorts them in registers, by
-// a network whose comparators are known at compile time, and evaluates fixed-position windows
-// there. Data-dependent windows are evaluated in shared memory, where each thread's words have
-// their own bank. Above 64 rows the sort also runs in shared memory. No thread reads another's
-// columns, so the only barriers are those for the table of rows.
+// A thread takes V words W of one or two columns each. It sorts up to 64 rows, or 32 in float64, in
+// registers, by a network whose comparators are known at compile time, and evaluates fixed-position
+// windows there. Data-dependent windows are evaluated in shared memory, where each thread's words
+// have their own bank. With more rows, several threads sort a slice of the column each, and merge
+// their slices.
 
 #pragma once
 
@@ -19,6 +19,7 @@
 
 #include "kernels/combine/column_block.cuh"
 #include "kernels/combine/column_rows.cuh"
+#include "kernels/combine/merge_slices.cuh"
 #include "kernels/device/shared_memory.cuh"
 
 namespace byzccl::kernels {
@@ -158,6 +159,17 @@ __device__ void means_of_node(const W (&words)[N], C (&value)[W::kColumns]) {
   }
 }
 
+/// Evaluates any window for each column of sorted words in shared memory.
+template <class W, class C>
+__device__ void values_in_shared(const Window& window, const Strided<W>& sorted,
+                                 C (&value)[W::kColumns]) {
+  if (window.kind == WindowKind::kNearestMedian) return means_near_median(window, sorted, value);
+#pragma unroll
+  for (int c = 0; c < W::kColumns; ++c) {
+    value[c] = rules::window_mean(window, SortedColumn{sorted, c});
+  }
+}
+
 /// Evaluates the window for each column of a sorted array of words.
 template <ColumnUse use, int N, class W, class C>
 __device__ void values_of(const Window& window, const W (&sorted)[N], W* shared,
@@ -180,11 +192,7 @@ __device__ void values_of(const Window& window, const W (&sorted)[N], W* shared,
     const Strided<W> words{shared, ColumnBlock<W, N>::kThreads};
 #pragma unroll
     for (int i = 0; i < N; ++i) words[i] = sorted[i];
-    if (window.kind == WindowKind::kNearestMedian) return means_near_median(window, words, value);
-#pragma unroll
-    for (int c = 0; c < W::kColumns; ++c) {
-      value[c] = rules::window_mean(window, SortedColumn{words, c});
-    }
+    values_in_shared(window, words, value);
   }
 }
 
@@ -193,12 +201,24 @@ __device__ void values_of(const Window& window, const W (&sorted)[N], W* shared,
 template <ColumnUse use, int N, class W, int V, class Rows, class C>
 __device__ unsigned combine(const Rows& x, std::int64_t column, std::int64_t count, W* shared,
                             C (&value)[V][W::kColumns]) {
+  using Block = ColumnBlock<W, N>;
   const Window& window = x.job.window;
-  unsigned nan = 0;
-  if constexpr (N > 0) {
-    W words[V][N];
-    x.load(column, count, shared, ColumnBlock<W, N>::kThreads, words);
-    nan = replace_bad(window, words);
+  W words[V][Block::kRows];
+  x.load(column, count, shared, Block::kThreads, words);
+  unsigned nan = replace_bad(window, words);
+  if constexpr (N == kAnyRows) {
+    const int first = Block::first_row(window.rows);
+    const int lanes = Block::lanes(window.rows);
+    fill_up(window.rows - first, 0, words);
+    sort_registers(words[0], std::make_index_sequence<rules::kNetwork<Block::kRows>.size()>());
+    const Strided<W> sorted = merge_slices(words[0], lanes, shared - threadIdx.x);
+    nan = 0;  // A slice's count says nothing about the column.
+    if (first == 0) {
+      nan = more_than<W>(0, W(sorted[rules::last_good_place(window)]).replace_bad());
+      values_in_shared(window, sorted, value[0]);
+    }
+    __syncthreads();  // The next columns reuse the memory.
+  } else {
     if constexpr (N == 8 && use == ColumnUse::kWindow) {
       if (window.kind == WindowKind::kNearestMedian && window.rows == kNodeRows &&
           window.keep == kNodeKeep) {
@@ -213,25 +233,13 @@ __device__ unsigned combine(const Rows& x, std::int64_t column, std::int64_t cou
       sort_registers(words[v], std::make_index_sequence<rules::kNetwork<N>.size()>());
       values_of<use>(window, words[v], shared, value[v]);
     }
-  } else {
-    const Strided<W> words{shared, ColumnBlock<W, N>::words(window.rows)};
-    unsigned replaced = 0;
-    for (int i = 0; i < window.rows; ++i) {
-      W word = x.word(i, column, count);
-      replaced += word.replace_bad();
-      words[i] = word;
-    }
-    nan = more_than<W>(window.f, replaced);
-    rules::visit_network(window.rows,
-                         [&](int low, int high) { compare_exchange(words[low], words[high]); });
-    value[0][0] = rules::window_mean(window, SortedColumn{words, 0});
   }
   return nan;
 }
 
 /// Calls store(pack, column, count) for each of the job's columns, which the blocks of the grid
-/// share; adds the number of NaN columns to the outcome. A thread reads its columns of all rows
-/// before it stores them. `Rows` loads the rows.
+/// share; adds the number of NaN columns to the outcome. A column of all rows is read before it is
+/// stored. `Rows` loads the rows.
 template <class T, class W, int N, ColumnUse use,
           class Rows = ColumnRows<T, W, ColumnBlock<W, N>::kWords, N>, class Store>
 __device__ void combine_block(const RowTable<kMaxRows>& vectors, const ColumnJob& job,
@@ -244,15 +252,19 @@ __device__ void combine_block(const RowTable<kMaxRows>& vectors, const ColumnJob
   const bool failed = job.mixes != nullptr && job.outcome->failure != rules::Failure::kNone;
   const Rows x{vectors, job, shared.found};
   if (!failed) x.find();
-  const int width = Block::width(job.window.rows) / Block::kWords * V;
-  const int offset = static_cast<int>(threadIdx.x) * kColumns;
+  const int lanes = Block::lanes(job.window.rows);
+  const int width = lanes * kColumns;
+  const int lane = static_cast<int>(N == kAnyRows ? threadIdx.x % lanes : threadIdx.x);
+  // Threads that share columns meet at barriers, so all of them take the same turns.
+  const std::int64_t end = job.columns + (N == kAnyRows ? lane * kColumns : 0);
   int nan_columns = 0;
-  for (std::int64_t column = std::int64_t{blockIdx.x} * width + offset;
-       column < job.columns && offset < width; column += std::int64_t{gridDim.x} * width) {
+  for (std::int64_t column = std::int64_t{blockIdx.x} * width + lane * kColumns; column < end;
+       column += std::int64_t{gridDim.x} * width) {
     const std::int64_t count = job.columns - column;
     C value[V][W::kColumns] = {};
     const unsigned nan =
         failed ? ~0u : combine<use, N, W, V>(x, column, count, shared.words + threadIdx.x, value);
+    if (N == kAnyRows && (count <= 0 || Block::first_row(job.window.rows) > 0)) continue;
     Pack<T, kColumns> result;
 #pragma unroll
     for (int k = 0; k < kColumns; ++k) {
@@ -274,15 +286,22 @@ __device__ void combine_block(const RowTable<kMaxRows>& vectors, const ColumnJob
   }
 }
 
-/// Writes job.columns columns of `out`, starting at job.first_column.
-template <class T, class W, int N, ColumnUse use>
-__global__ void __launch_bounds__(ColumnBlock<W, N>::kThreads, ColumnBlock<W, N>::kBlocks)
+/// Writes out [job.columns]. For kAnyRows, `chosen` may replace the job's window.
+template <class T, class W, int N, ColumnUse use,
+          class Rows = ColumnRows<T, W, ColumnBlock<W, N>::kWords, N>>
+__global__ void __launch_bounds__(ColumnBlock<W, N>::kThreads, Rows::kBlocks)
     combine_columns_kernel(const __grid_constant__ RowTable<kMaxRows> vectors,
-                           const __grid_constant__ ColumnJob job, T* out) {
-  combine_block<T, W, N, use>(vectors, job,
-                              [&](const auto& result, std::int64_t column, std::int64_t count) {
-                                kernels::store(result, out + job.first_column + column, count);
-                              });
+                           const __grid_constant__ ColumnJob job, const Window* chosen, T* out) {
+  const auto store = [&](const auto& result, std::int64_t column, std::int64_t count) {
+    kernels::store(result, out + column, count);
+  };
+  if constexpr (N == kAnyRows) {
+    ColumnJob own = job;
+    if (chosen != nullptr) own.window = *chosen;
+    combine_block<T, W, N, use, Rows>(vectors, own, store);
+  } else {
+    combine_block<T, W, N, use, Rows>(vectors, job, store);
+  }
 }
 
 }  // namespace byzccl::kernels

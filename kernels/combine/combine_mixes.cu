@@ -11,37 +11,19 @@
 namespace byzccl::kernels {
 namespace {
 
-template <class T, int N>
-using MixingBlock = ColumnBlock<WideWord<Compute<T>>, N>;
-
-/// The minimum number of blocks per SM, which allows 128 registers per thread, or 255 for float64.
-template <class T, int N>
-inline constexpr int kMixingBlocks =
-    MixingBlock<T, N>::kBlocks * 4 / static_cast<int>(sizeof(Compute<T>));
-
-template <class T, int N, ColumnUse use>
-__global__ void __launch_bounds__(MixingBlock<T, N>::kThreads, (kMixingBlocks<T, N>))
-    combine_mixes_kernel(const __grid_constant__ RowTable<kMaxRows> vectors,
-                         const __grid_constant__ ColumnJob job, T* out) {
-  combine_block<T, WideWord<Compute<T>>, N, use, MixedRows<T, N>>(
-      vectors, job, [&](const auto& result, std::int64_t column, std::int64_t count) {
-        kernels::store(result, out + column, count);
-      });
-}
-
 template <class T, int N, ColumnUse use>
 void launch_kernel(const Vectors& vectors, const ColumnJob& job, T* out, cudaStream_t stream) {
   using Rows = MixedRows<T, N>;
   using Word = typename Rows::Word;
-  constexpr int kThreads = MixingBlock<T, N>::kThreads;
+  constexpr int kThreads = ColumnBlock<Word, N>::kThreads;
   constexpr std::int64_t kWidth = std::int64_t{kThreads} * Rows::kWords;
   auto table = row_table<kMaxRows>(vectors.x);
   for (std::size_t i = vectors.x.size(); i < N; ++i) table.x[i] = table.x[0];
-  launch("combine_mixes", combine_mixes_kernel<T, N, use>,
+  launch("combine_mixes", combine_columns_kernel<T, Word, N, use, Rows>,
          {.blocks = std::min((job.columns + kWidth - 1) / kWidth, kMaxMixingBlocks),
           .threads = kThreads,
           .shared = sizeof(ColumnShared<Word, N, typename Rows::Found>)},
-         stream, table, job, out);
+         stream, table, job, nullptr, out);
 }
 
 template <int N, class T>

@@ -29,6 +29,7 @@ struct MixedRows {
   using Found = MixesFound<C, N>;
   /// Words per thread and row. The vectors need as many registers as the rows.
   static constexpr int kWords = 128 / (static_cast<int>(sizeof(C)) * N);
+  static constexpr int kBlocks = ColumnBlock<Word, N>::kBusyBlocks;
   using Sent = ColumnRows<T, Word, kWords, N>;
 
   const RowTable<kMaxRows>& vectors;  ///< padded to N by repeating the first
@@ -119,7 +120,6 @@ struct MixedRows {
       found.used[i] |= 1u << vector;
     }
     found.rows.row[i] = mix.copies && !mix.absent ? vectors.x[mix.vector[0]] : nullptr;
-    found.rows.is_formed[i] = 0;
     found.absent[i] = mix.absent;
     if (mix.divisor > 1) found.divisor[i] = static_cast<C>(mix.divisor);
     found.scale[i] = static_cast<C>(mix.scale);

@@ -25,9 +25,8 @@ struct Mix {
   std::uint16_t vector[kMaxRows];  ///< [count] ascending; the previous output comes last
 };
 
-/// Computes V columns of y, starting at `column`. `rows.x` are the vectors, and a null one counts
-/// as zeros. `aligned` means that none is null and that V columns of each can be loaded in one
-/// access.
+/// Computes V columns of y, starting at `column`. `rows.x` are the vectors. `aligned` means that V
+/// columns of each can be loaded in one access.
 template <class T, int V, class Table>
 __device__ void form(const Table& rows, const Mix& mix, std::int64_t column, std::int64_t count,
                      bool aligned, Compute<T> (&y)[V]) {
@@ -48,12 +47,12 @@ __device__ void form(const Table& rows, const Mix& mix, std::int64_t column, std
     if (whole) {  // hoisted, or each load would wait for the previous one
 #pragma unroll
       for (int j = 0; j < kTogether; ++j) packs[j] = load_whole<Pack<T, V>>(vector(j) + column);
+    } else if (count >= V) {
+#pragma unroll
+      for (int j = 0; j < kTogether; ++j) packs[j] = load_unaligned<T, V>(vector(j) + column);
     } else {
 #pragma unroll
-      for (int j = 0; j < kTogether; ++j) {
-        const T* const x = vector(j);
-        packs[j] = load<T, V>(x == nullptr ? x : x + column, count);
-      }
+      for (int j = 0; j < kTogether; ++j) packs[j] = load_first<T, V>(vector(j) + column, count);
     }
 #pragma unroll
     for (int j = 0; j < kTogether; ++j) {

@@ -49,7 +49,7 @@ void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void*
 }
 
 void form_rows(const Vectors& vectors, std::int64_t first_column, const void* mixes, int rows,
-               bool every, const Formed& y, cudaStream_t stream) {
+               const Formed& y, cudaStream_t stream) {
   if (y.columns == 0) return;
   with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
     using C = Compute<T>;
@@ -60,7 +60,7 @@ void form_rows(const Vectors& vectors, std::int64_t first_column, const void* mi
     const std::int64_t offset = first_column * static_cast<std::int64_t>(sizeof(T));
     launch("form_rows", form_rows_kernel<T>, {.blocks = rows * blocks, .threads = kSumThreads},
            stream, row_table<kMaxRows>(vectors.x), first_column, y.columns,
-           are_aligned<Access>(vectors.x, offset), static_cast<const Mix*>(mixes), every,
+           are_aligned<Access>(vectors.x, offset), static_cast<const Mix*>(mixes),
            static_cast<unsigned>(blocks), y.stride, static_cast<C*>(y.data));
   });
 }

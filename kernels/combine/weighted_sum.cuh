@@ -155,19 +155,17 @@ __global__ void __launch_bounds__(kSumThreads)
   }
 }
 
-/// Writes the rows of y [row_count, stride], skipping absent rows and copies of one vector unless
-/// `every` is set. blocks_per_row blocks share each row. `aligned` is as in form(), starting at
-/// first_column.
+/// Writes the rows of y [row_count, stride]. blocks_per_row blocks share each row. `aligned` is as
+/// in form(), starting at first_column.
 template <class T>
 __global__ void __launch_bounds__(kSumThreads)
     form_rows_kernel(const __grid_constant__ RowTable<kMaxRows> rows, std::int64_t first_column,
-                     std::int64_t columns, bool aligned, const Mix* mixes, bool every,
-                     unsigned blocks_per_row, std::int64_t stride, Compute<T>* y) {
+                     std::int64_t columns, bool aligned, const Mix* mixes, unsigned blocks_per_row,
+                     std::int64_t stride, Compute<T>* y) {
   using C = Compute<T>;
   constexpr int V = kSumColumns<C>;
   const unsigned row = blockIdx.x / blocks_per_row;
   const Mix& mix = mixes[row];
-  if (!every && (mix.copies || mix.absent)) return;
   for (std::int64_t column = blockIdx.x % blocks_per_row * kSumWidth<C> + threadIdx.x * V;
        column < columns; column += blocks_per_row * kSumWidth<C>) {
     Pack<C, V> result;

@@ -86,6 +86,10 @@ struct PairWord {
   }
 };
 
+/// The word in which elements of T are sorted.
+template <class T>
+using ColumnWord = std::conditional_t<sizeof(T) == 2, PairWord<T>, WideWord<Compute<T>>>;
+
 /// Checks that all added words are finite by summing 0 times each word, which is NaN for a
 /// non-finite one. These FMAs run on units that the minima and maxima leave idle.
 template <class W>

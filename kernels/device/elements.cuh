@@ -92,19 +92,49 @@ __device__ P load_whole(const void* from) {
   return *static_cast<const P*>(from);
 }
 
-/// Loads the first `count` of V elements. The rest, and all elements of a null row, are zero.
+/// Loads V elements from any address, without a branch, so that the loads of many rows overlap.
+template <class T, int V>
+__device__ Pack<T, V> load_unaligned(const T* from) {
+  Pack<T, V> pack;
+  if constexpr (sizeof(T) > 2 || V < 4) {
+#pragma unroll
+    for (int v = 0; v < V; ++v) pack.value[v] = load_whole<T>(from + v);
+    return pack;
+  } else {  // All but two elements lie in aligned words. One of those two is the last.
+    const bool is_odd = !is_aligned<std::uint32_t>(from);
+    const std::uint32_t single = load_whole<T>(from + (is_odd ? 0 : V - 2)).bits;
+    const std::uint32_t last = load_whole<T>(from + V - 1).bits;
+    Pack<std::uint32_t, V / 2> words;
+    std::uint32_t before = single << 16;
+#pragma unroll
+    for (int k = 0; k < V / 2; ++k) {
+      const std::uint32_t word = k + 1 < V / 2 ? load_whole<std::uint32_t>(from + is_odd + 2 * k)
+                                 : is_odd      ? last
+                                               : single | last << 16;
+      words.value[k] = is_odd ? before >> 16 | word << 16 : word;
+      before = word;
+    }
+    return std::bit_cast<Pack<T, V>>(words);
+  }
+}
+
+/// Loads the first `count` of V elements, one by one. The rest are zero.
+template <class T, int V>
+__device__ Pack<T, V> load_first(const T* from, std::int64_t count) {
+  Pack<T, V> pack{};
+#pragma unroll
+  for (int v = 0; v < V; ++v) {
+    if (v < count) pack.value[v] = from[v];
+  }
+  return pack;
+}
+
+/// The same in one access, if the address allows it. All elements of a null row are zero.
 template <class T, int V>
 __device__ Pack<T, V> load(const T* from, std::int64_t count) {
   using P = Pack<T, V>;
-  if (from != nullptr && count >= V && is_aligned<P>(from)) {
-    return load_whole<P>(from);
-  }
-  P pack{};
-#pragma unroll
-  for (int v = 0; v < V; ++v) {
-    if (from != nullptr && v < count) pack.value[v] = from[v];
-  }
-  return pack;
+  if (from != nullptr && count >= V && is_aligned<P>(from)) return load_whole<P>(from);
+  return load_first<T, V>(from, from != nullptr ? count : 0);
 }
 
 /// Stores the first `count` of V elements.

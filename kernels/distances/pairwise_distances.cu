@@ -22,9 +22,9 @@ void launch_registers(const Vectors& rows, const Strips& strips, double* partial
   launch("pairwise_registers", pairwise_registers<T, N>,
          {.blocks = strips.count(),
           .threads = kStripThreads,
-          .shared = sizeof(StripShared<Compute<T>, rules::pair_count(N)>)},
-         stream, row_table<N>(rows.x), are_aligned_but_zero<Pack<T, kRowColumns<T, N>>>(rows.x),
-         strips, partials);
+          .shared = sizeof(PairsShared<Compute<T>, N>)},
+         stream, row_table<N>(rows.x), rows.scales,
+         are_aligned_but_zero<Pack<T, kRowColumns<T, N>>>(rows.x), strips, partials);
 }
 
 /// Writes partials [strips, pairs] with the kernel for the number of rows. Requires at least 2 rows
@@ -40,12 +40,13 @@ void launch_pairs(const Vectors& rows, const Strips& strips, double* partials,
   }(std::make_integer_sequence<int, kRegisterRows<C> - 1>());
   if (in_registers) return;
   const Cells cells = kernels::cells(n, kGroup<C>);
-  launch("pairwise_tiled", pairwise_tiled<T>,
+  launch("pairwise_tiled",
+         rows.scales.factors != nullptr ? pairwise_tiled<T, true> : pairwise_tiled<T, false>,
          {.blocks = strips.count() * cells.chunks,
           .threads = static_cast<unsigned>(cells.warps * kWarp),
           .shared = sizeof(Stages<T>)},
-         stream, row_table<kMaxRows>(rows.x), are_aligned_but_zero<Pack<T, kWidest<T>>>(rows.x),
-         cells, strips, partials);
+         stream, row_table<kMaxRows>(rows.x), rows.scales,
+         are_aligned_but_zero<Pack<T, kWidest<T>>>(rows.x), cells, strips, partials);
 }
 
 /// Writes partials [strips, rows].

@@ -14,6 +14,7 @@
 #include "kernels/device/elements.cuh"
 #include "kernels/device/rows.hpp"
 #include "kernels/device/warp_sums.cuh"
+#include "kernels/distances/row_scales.cuh"
 #include "kernels/distances/strips.hpp"
 
 namespace byzccl::kernels {
@@ -38,11 +39,12 @@ constexpr int strip_blocks() {
 #endif
 }
 
-/// Writes out [pairs] for the columns of one strip. A null row is the zero vector. `aligned` means
-/// that only the last row may be null, and that all rows are aligned for kRowColumns elements.
+/// Writes out [pairs] for the columns of one strip. The last row may be null, which means the zero
+/// vector. `aligned` means that all rows are aligned for kRowColumns elements. Without `volatile`,
+/// the compiler would keep the `scales` in registers, of which the sums leave none.
 template <class T, int N>
 __device__ void strip_pairs(const void* const (&rows)[N], bool aligned, ColumnRange columns,
-                            double* out) {
+                            double* out, const volatile Compute<T>* scales = nullptr) {
   using C = Compute<T>;
   constexpr int kColumns = kRowColumns<T, N>;
   constexpr int kPairs = rules::pair_count(N);
@@ -53,27 +55,34 @@ __device__ void strip_pairs(const void* const (&rows)[N], bool aligned, ColumnRa
        column += kStripThreads * kColumns) {
     const std::int64_t count = columns.end - column;
     Pack<T, kColumns> x[N];
-    if (aligned && count >= kColumns) {  // hoisted: a test per row cost as much as its pairs
+    const auto load_rows = [&](const auto& load_row) {
 #pragma unroll
       for (int i = 0; i < N; ++i) {
         const T* row = static_cast<const T*>(rows[i]);
-        x[i] = i == N - 1 && row == nullptr ? Pack<T, kColumns>{}
-                                            : load_whole<Pack<T, kColumns>>(row + column);
+        x[i] = i == N - 1 && row == nullptr ? Pack<T, kColumns>{} : load_row(row + column);
       }
+    };
+    if (count < kColumns) {  // hoisted: a test per row cost as much as its pairs
+      load_rows([=](const T* from) { return load_first<T, kColumns>(from, count); });
+    } else if (aligned) {
+      load_rows([](const T* from) { return load_whole<Pack<T, kColumns>>(from); });
     } else {
-#pragma unroll
-      for (int i = 0; i < N; ++i) {
-        const T* row = static_cast<const T*>(rows[i]);
-        x[i] = load<T, kColumns>(row == nullptr ? row : row + column, count);
-      }
+      load_rows([](const T* from) { return load_unaligned<T, kColumns>(from); });
     }
 #pragma unroll
     for (int v = 0; v < kColumns; ++v) {
+      C y[N];
+#pragma unroll
+      for (int i = 0; i < N; ++i) y[i] = to_compute(x[i].value[v]);
+      if (scales != nullptr) {
+#pragma unroll
+        for (int i = 0; i < N; ++i) y[i] *= scales[i];
+      }
 #pragma unroll
       for (int i = 0; i < N; ++i) {
 #pragma unroll
         for (int j = i + 1; j < N; ++j) {
-          const C difference = to_compute(x[i].value[v]) - to_compute(x[j].value[v]);
+          const C difference = y[i] - y[j];
           C& sum = sums[rules::pair_index(i, j, N)];
           sum = fused(difference, difference, sum);
         }
@@ -83,12 +92,26 @@ __device__ void strip_pairs(const void* const (&rows)[N], bool aligned, ColumnRa
   sum_over_block<C, kPairs>(sums, out);
 }
 
+template <class C, int N>
+struct PairsShared {
+  StripShared<C, rules::pair_count(N)> sums;  // must be first: strip_pairs() expects offset 0
+  C scales[N];
+};
+
 template <class T, int N>
 __global__ void __launch_bounds__(kStripThreads, (strip_blocks<T, N>()))
-    pairwise_registers(const __grid_constant__ RowTable<N> rows, bool aligned, Strips strips,
-                       double* partials) {
+    pairwise_registers(const __grid_constant__ RowTable<N> rows, Scales scales, bool aligned,
+                       Strips strips, double* partials) {
+  using C = Compute<T>;
+  auto& shared = shared_memory<PairsShared<C, N>>();
+  const int row = static_cast<int>(threadIdx.x);
+  if (scales.factors != nullptr) {
+    if (row < N) shared.scales[row] = scale_of<C>(scales, row);
+    __syncthreads();
+  }
   const std::int64_t strip = blockIdx.x;
-  strip_pairs<T, N>(rows.x, aligned, strips.at(strip), partials + strip * rules::pair_count(N));
+  strip_pairs<T, N>(rows.x, aligned, strips.at(strip), partials + strip * rules::pair_count(N),
+                    scales.factors != nullptr ? shared.scales : nullptr);
 }
 
 /// Writes squared norms to partials [strips, n], with one block for each strip of each row.

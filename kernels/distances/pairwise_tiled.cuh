@@ -14,6 +14,7 @@
 #include "kernels/device/shared_memory.cuh"
 #include "kernels/device/warp_sums.cuh"
 #include "kernels/distances/cells.hpp"
+#include "kernels/distances/row_scales.cuh"
 #include "kernels/distances/stages.cuh"
 #include "kernels/distances/strips.hpp"
 
@@ -26,13 +27,25 @@ inline constexpr int kTiledThreads = 12 * kWarp;
 template <class C>
 inline constexpr int kCellPairs = kGroup<C> * kOctet;
 
+/// One column of one side of a cell.
+template <class T, bool kScales>
+struct Side {
+  const T* column;
+  const volatile Compute<T>* scales;  ///< as in strip_pairs()
+
+  __device__ Compute<T> operator[](int row) const {
+    const Compute<T> x = to_compute(column[row * Stages<T>::kColumns]);
+    return kScales ? x * scales[row] : x;
+  }
+};
+
 /// Adds one column to the sums of the pairs within a group, indexed by pair_index.
-template <class T, class C>
-__device__ void add_triangle(const T* rows, C* sums) {
+template <class Rows, class C>
+__device__ void add_triangle(const Rows& rows, C* sums) {
   constexpr int N = kGroup<C>;
   C x[N];
 #pragma unroll
-  for (int i = 0; i < N; ++i) x[i] = to_compute(rows[i * Stages<T>::kColumns]);
+  for (int i = 0; i < N; ++i) x[i] = rows[i];
 #pragma unroll
   for (int i = 0; i < N; ++i) {
 #pragma unroll
@@ -45,14 +58,14 @@ __device__ void add_triangle(const T* rows, C* sums) {
 }
 
 /// Adds one column to sums [group, octet].
-template <class T, class C>
-__device__ void add_rectangle(const T* group, const T* octet, C* sums) {
+template <class Rows, class C>
+__device__ void add_rectangle(const Rows& group, const Rows& octet, C* sums) {
   C b[kOctet];
 #pragma unroll
-  for (int j = 0; j < kOctet; ++j) b[j] = to_compute(octet[j * Stages<T>::kColumns]);
+  for (int j = 0; j < kOctet; ++j) b[j] = octet[j];
 #pragma unroll
   for (int i = 0; i < kGroup<C>; ++i) {
-    const C a = to_compute(group[i * Stages<T>::kColumns]);
+    const C a = group[i];
 #pragma unroll
     for (int j = 0; j < kOctet; ++j) {
       const C difference = a - b[j];
@@ -79,12 +92,14 @@ BYZCCL_HD inline PairInCell pair_in_cell(const Cell& cell, int group, int k) {
   return {first, first + 1 + k - rules::pair_index(first, first + 1, group)};
 }
 
-template <class T>
+template <class T, bool kScales>
 __global__ void __launch_bounds__(kTiledThreads)
-    pairwise_tiled(const __grid_constant__ RowTable<kMaxRows> rows, bool aligned,
+    pairwise_tiled(const __grid_constant__ RowTable<kMaxRows> rows, Scales scales, bool aligned,
                    const __grid_constant__ Cells cells, Strips strips, double* partials) {
   using C = Compute<T>;
   using S = Stages<T>;
+  // The stages fill all shared memory, so the factors take the place of the last.
+  constexpr int kStages = S::kCount - kScales;
   auto& stages = shared_memory<S>();
   const std::int64_t strip = blockIdx.x / static_cast<unsigned>(cells.chunks);
   const Chunk chunk =
@@ -105,30 +120,35 @@ __global__ void __launch_bounds__(kTiledThreads)
   C sums[lane_groups(kCellPairs<C>) * kWarp];
 #pragma unroll
   for (C& sum : sums) sum = 0;
-  filler.clear_null_row(stages);
-  for (int stage = 0; stage < S::kCount - 1; ++stage) {
+  filler.clear_null_row(stages, kStages);
+  C* const factors = reinterpret_cast<C*>(stages.x[S::kCount - 1]);
+  for (int row = static_cast<int>(threadIdx.x); kScales && row < S::kRows;
+       row += static_cast<int>(blockDim.x)) {
+    factors[row] = scale_of<C>(scales, cells.row(chunk, row));
+  }
+  for (int stage = 0; stage < kStages - 1; ++stage) {
     filler.fill(stages, stage, stage * S::kColumns);
   }
-  int stage = 0;
   for (int column = 0; column < filler.width; column += S::kColumns) {
-    __pipeline_wait_prior(S::kCount - 2);
+    const int stage = column / S::kColumns % kStages;
+    __pipeline_wait_prior(kStages - 2);
     __syncthreads();  // this stage has arrived, and the next one to fill has been read
-    const int next = stage == 0 ? S::kCount - 1 : stage - 1;
-    filler.fill(stages, next, column + (S::kCount - 1) * S::kColumns);
+    const int next = stage == 0 ? kStages - 1 : stage - 1;
+    filler.fill(stages, next, column + (kStages - 1) * S::kColumns);
     if (cell.first >= 0) {
-      const T* const first = stages.elements(stage, cell.first) + lane;
-      const T* const second = stages.elements(stage, cell.second) + lane;
+      const auto side = [&](int row, int turn) {
+        return Side<T, kScales>{stages.elements(stage, row) + lane + turn * kWarp, factors + row};
+      };
       if (cell.is_triangle()) {
 #pragma unroll 2
-        for (int turn = 0; turn < S::kTurns; ++turn) add_triangle(first + turn * kWarp, sums);
+        for (int turn = 0; turn < S::kTurns; ++turn) add_triangle(side(cell.first, turn), sums);
       } else {
 #pragma unroll 2
         for (int turn = 0; turn < S::kTurns; ++turn) {
-          add_rectangle(first + turn * kWarp, second + turn * kWarp, sums);
+          add_rectangle(side(cell.first, turn), side(cell.second, turn), sums);
         }
       }
     }
-    stage = stage == S::kCount - 1 ? 0 : stage + 1;
   }
 
   double* const out = partials + strip * rules::pair_count(cells.n);

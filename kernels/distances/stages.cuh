@@ -71,6 +71,11 @@ struct StageFiller {
                                   sizeof(typename S::Wide));
         }
       }
+    } else if (sizeof(T) < 8 && begin + S::kColumns <= width) {  // float64 lacks the registers
+#pragma unroll 1
+      for (int staged = first; staged < count; staged += step) {
+        fill_unaligned(stages.x[stage][staged], row(staged) + begin);
+      }
     } else if (begin < width) {
       for (int staged = first; staged < count; staged += step) {
 #pragma unroll 1
@@ -84,10 +89,30 @@ struct StageFiller {
     __pipeline_commit();
   }
 
-  /// Zeroes a null row in every stage, as it represents the zero vector.
-  __device__ void clear_null_row(S& stages) const {
+  /// An asynchronous copy takes at least 4 aligned bytes, so the thread loads 16-bit elements
+  /// itself.
+  __device__ void fill_unaligned(typename S::Wide* to, const T* x) const {
+    if constexpr (sizeof(T) > 2) {
+      x -= place * (kWidest<T> - 1);  // Neighbouring threads take neighbouring elements.
+#pragma unroll
+      for (int k = 0; k < S::kColumns; k += kRowThreads) {
+        __pipeline_memcpy_async(reinterpret_cast<T*>(to) + place + k, x + k, sizeof(T));
+      }
+    } else {
+      typename S::Wide packs[S::kWides / kRowThreads];
+#pragma unroll
+      for (int k = 0; k < S::kWides; k += kRowThreads) {
+        packs[k / kRowThreads] = load_unaligned<T, kWidest<T>>(x + k * kWidest<T>);
+      }
+#pragma unroll
+      for (int k = 0; k < S::kWides; k += kRowThreads) to[place + k] = packs[k / kRowThreads];
+    }
+  }
+
+  /// Zeroes a null row in the first `used` stages, as it represents the zero vector.
+  __device__ void clear_null_row(S& stages, int used) const {
     if (count == cells.rows(chunk) || threadIdx.x >= S::kWides) return;
-    for (auto& stage : stages.x) stage[count][threadIdx.x] = {};
+    for (int stage = 0; stage < used; ++stage) stages.x[stage][count][threadIdx.x] = {};
   }
 };
 

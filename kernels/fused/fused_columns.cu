@@ -79,7 +79,7 @@ void launch_network(const FusedLaunch& launch, FusedPart part, cudaStream_t stre
 
 void launch_fused_columns(const FusedLaunch& launch, FusedPart part, cudaStream_t stream) {
   with_dtype(launch.call.dtype, [&]<class T>(Type<T>) {
-    using W = std::conditional_t<sizeof(T) == 2, PairWord<T>, WideWord<Compute<T>>>;
+    using W = ColumnWord<T>;
     if (launch.call.plan.ranks <= 8) return launch_network<T, W, 8>(launch, part, stream);
     launch_network<T, W, 16>(launch, part, stream);
   });

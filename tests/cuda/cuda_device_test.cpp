@@ -255,6 +255,7 @@ TEST_CASE("columns have the CPU's bits for every n") {
     for (const DType dtype : test::kEveryDType) {
       compare("meamed(f=20)", n, 37, dtype, true);
       compare("meamed(f=5)", n, 37, dtype, true);  // NaN in most columns, each counted once
+      compare("trimmed_mean(f=30)", n, 261, dtype, false);
     }
   }
   for (const int n : {8, 20, 40, 64}) {
@@ -266,8 +267,8 @@ TEST_CASE("columns have the CPU's bits for every n") {
 }
 
 TEST_CASE("columns of rows that are formed have the CPU's bits for every n") {
-  for (const int n : {3, 7, 8, 9, 15, 16, 17}) {
-    if (test::kSampled && (n == 7 || n == 15)) continue;
+  for (const int n : {3, 7, 8, 9, 15, 16, 17, 32, 33}) {
+    if (test::kSampled && (n == 7 || n == 15 || n == 32)) continue;
     const std::string f = "(f=" + std::to_string((n - 1) / 4) + ")";
     for (const DType dtype : test::kEveryDType) {
       for (const char* rule : {"median", "phocas"}) {
@@ -276,6 +277,28 @@ TEST_CASE("columns of rows that are formed have the CPU's bits for every n") {
         compare("clip(tau=1)+" + (rule + f), n, 67, dtype, true);
       }
       if (n >= 7) compare("multi_bulyan(f=1)", n, 261, dtype, false);
+    }
+  }
+}
+
+TEST_CASE("columns of many rows that are formed have the CPU's bits, in every slice") {
+  for (const int n : {19, 40, 70, 140}) {
+    const DType dtype = test::kEveryDType[n % 4];
+    for (const char* rule :
+         {"nnm(f=4)+median(f=4)", "arc(f=4)+nnm(f=4)+trimmed_mean(f=4)",
+          "bucketing(s=2)+meamed(f=2)", "multi_bulyan(f=4)", "clip(tau=1)+multi_bulyan(f=4)"}) {
+      compare(rule, n, 131, dtype, false);
+      compare(rule, n, 3, DType::kBFloat16, true, 1);
+    }
+  }
+}
+
+TEST_CASE("distances of many rows are those of the scaled rows") {
+  for (const int n : {16, 17, 70}) {
+    for (const DType dtype : test::kEveryDType) {
+      compare("arc(f=2)+krum(f=2)", n, 261, dtype, false);
+      compare("clip(tau=1)+centered_clipping(tau=2)", n, 261, dtype, false, 1);
+      compare("arc(f=2)+krum(f=2)", n, 3, dtype, true);
     }
   }
 }
@@ -485,7 +508,7 @@ TEST_CASE("The centre of the voters is the CPU's median of the vectors that part
   const test::DeviceRows x(rows, stream.get());
   const auto given = test::upload(weights, stream.get());
   const auto by_count = test::upload(plans, stream.get());
-  const auto scratch = cuda::allocate(kernels::centre_scratch_bytes(), stream.get());
+  const auto scratch = cuda::allocate(kernels::centre_scratch_bytes(n), stream.get());
   Row got(kColumns, dtype);
   const test::DeviceRow centre(got, stream.get());
   kernels::centre_of_voters({static_cast<double*>(given.get()), static_cast<Plan*>(by_count.get())},

@@ -158,11 +158,9 @@ void check_columns() {
   using Block = ColumnBlock<W, N>;
   CAPTURE(N, sizeof(W), W::kColumns);
   CHECK(sizeof(ColumnShared<W, N>) <= kMostShared);
-  CHECK(Block::kThreads % 32 == 0);
-  for (int rows = N == 0 ? 65 : 1; rows <= (N == 0 ? kMaxVectors : N); ++rows) {
-    CHECK(Block::width(rows) >= 1);
-    CHECK(Block::width(rows) <= Block::kThreads * Block::kWords * W::kColumns);
-    CHECK(Block::words(rows) * (N == 0 ? rows : N) <= Block::kPlaces);
+  for (int rows = 1; rows <= (N == kAnyRows ? kMaxVectors : N); ++rows) {
+    CHECK(Block::slices(rows) * Block::kRows >= rows);
+    CHECK(Block::slices(rows) * Block::lanes(rows) == Block::kThreads);
   }
 }
 
@@ -172,9 +170,9 @@ void check_networks() {
 }
 
 TEST_CASE("the sorted columns of a block fit its shared memory") {
-  check_networks<WideWord<float>, 4, 8, 16, 24, 32, 48, 64, 0>();
-  check_networks<WideWord<double>, 4, 8, 16, 24, 32, 48, 64, 0>();
-  check_networks<PairWord<BFloat16>, 4, 8, 16, 24, 32, 48, 64>();
+  check_networks<WideWord<float>, 4, 8, 16, 24, 32, 48, 64, kAnyRows>();
+  check_networks<WideWord<double>, 4, 8, 16, 24, 32, kAnyRows>();
+  check_networks<PairWord<BFloat16>, 4, 8, 16, 24, 32, 48, 64, kAnyRows>();
 }
 
 }  // namespace

@@ -22,10 +22,6 @@
 namespace byzccl::cuda {
 namespace {
 
-// The bytes of the rows of W x that are formed at a time, as in formed_rows.cpp.
-constexpr std::int64_t kMixedBytes = std::int64_t{16} << 20;
-// Columns are formed in multiples of this, which is a multiple of every kernel's columns per block.
-constexpr std::int64_t kFormedStep = 4096;
 // The pinned memory through which a communicator reads its reports.
 constexpr std::size_t kStagingBytes = std::size_t{256} << 10;
 
@@ -289,9 +285,7 @@ class CudaDevice final : public Device {
                void* out) override {
     const kernels::Vectors x{rows.x, rows.columns, rows.dtype};
     if (plan.rows == 0) {
-      kernels::combine_columns(x, 0, plan.window, nullptr, {nullptr, 0, rows.columns},
-                               decision.outcome, out, stream_);
-      return;
+      return kernels::combine_columns(x, plan.window, nullptr, decision.outcome, out, stream_);
     }
     if (plan.ranks == 1 && plan.combiner == Combiner::kWeightedSum) {
       return kernels::weigh_vector(x, decision, out, stream_);
@@ -306,26 +300,14 @@ class CudaDevice final : public Device {
       return;
     }
     if (plan.kind == RuleKind::kBulyan && !plan.has_pre_aggregations()) {  // Its rows are vectors.
-      return kernels::combine_columns(x, 0, plan.window, mixes.get(), {nullptr, 0, rows.columns},
-                                      decision.outcome, out, stream_);
+      return kernels::combine_columns(x, plan.window, mixes.get(), decision.outcome, out, stream_);
     }
     if (std::max<std::size_t>(x.x.size(), plan.rows) <= kernels::kMaxMixed) {
       kernels::combine_mixes(x, plan.window, mixes.get(), decision.outcome, out, stream_);
       return;
     }
-    const std::int64_t element = rows.dtype == DType::kFloat64 ? 8 : 4;
-    const std::int64_t steps =
-        std::max<std::int64_t>(1, kMixedBytes / (element * plan.rows * kFormedStep));
-    // The stride is a whole number of steps, so that every row is aligned for wide accesses.
-    const std::int64_t stride =
-        std::min(steps, (rows.columns + kFormedStep - 1) / kFormedStep) * kFormedStep;
-    const auto y = allocate(static_cast<std::size_t>(stride * plan.rows * element));
-    for (std::int64_t first = 0; first < rows.columns; first += stride) {
-      const kernels::Formed formed{y.get(), stride, std::min(stride, rows.columns - first)};
-      kernels::form_rows(x, first, mixes.get(), plan.rows, false, formed, stream_);
-      kernels::combine_columns(x, first, plan.window, mixes.get(), formed, decision.outcome, out,
-                               stream_);
-    }
+    const auto scratch = allocate(kernels::many_mixes_scratch_bytes());
+    kernels::combine_many_mixes(x, plan, decision, mixes.get(), scratch.get(), out, stream_);
   }
 
   void summarize(const rules::SketchedView& vector, void* summary) override {

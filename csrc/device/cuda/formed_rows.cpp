@@ -64,7 +64,7 @@ void run_formed(const Plan& plan, const double* scales, int lines, const Rows& v
   double* const tile_sums = static_cast<double*>(tiles.get());
   for (std::int64_t first = 0; first < vectors.columns; first += stride) {
     const std::int64_t columns = std::min(stride, vectors.columns - first);
-    kernels::form_rows(x, first, mixes.get(), formed, true, {y.get(), stride, columns}, to.stream);
+    kernels::form_rows(x, first, mixes.get(), formed, {y.get(), stride, columns}, to.stream);
     const std::int64_t count = (columns + tile - 1) / tile;
     Target part = to;
     part.sums = tile_sums + first / tile * static_cast<std::int64_t>(to.count);
@@ -82,7 +82,7 @@ void widen_rows(const Rows& rows, float* wide, std::int64_t stride, cudaStream_t
   copies.ranks = copies.n = static_cast<int>(rows.x.size());
   const auto mixes = allocate(kernels::mix_bytes(copies.n), stream);
   kernels::list_formed(copies, nullptr, false, mixes.get(), stream);
-  kernels::form_rows({rows.x, rows.columns, rows.dtype}, 0, mixes.get(), copies.n, true,
+  kernels::form_rows({rows.x, rows.columns, rows.dtype}, 0, mixes.get(), copies.n,
                      {wide, stride, rows.columns}, stream);
 }
 
@@ -93,8 +93,7 @@ void shard_distances(const Plan& plan, const rules::Decision& decision, const Ro
         allocate(static_cast<std::size_t>(vectors.columns) * size_of(vectors.dtype), stream);
     const auto unread = allocate(sizeof(rules::Outcome), stream);
     check(cudaMemsetAsync(unread.get(), 0, sizeof(rules::Outcome), stream), "cudaMemsetAsync");
-    kernels::combine_columns({vectors.x, vectors.columns, vectors.dtype}, 0, plan.window, nullptr,
-                             {nullptr, 0, vectors.columns},
+    kernels::combine_columns({vectors.x, vectors.columns, vectors.dtype}, plan.window, nullptr,
                              static_cast<rules::Outcome*>(unread.get()), centre.get(), stream);
     std::vector<const void*> x(vectors.x.begin(), vectors.x.end());
     x.push_back(centre.get());  // where a previous output would be
@@ -104,13 +103,11 @@ void shard_distances(const Plan& plan, const rules::Decision& decision, const Ro
   const Target to{kernels::pairwise_distances, kernels::distance_scratch_bytes,
                   static_cast<std::size_t>(rules::pair_count(plan.lines)), sums, stream};
   if (to.count == 0) return;
-  if (plan.bucket > 0 || plan.needs_norms) {
-    const double* scales = plan.needs_norms ? decision.scales : nullptr;
-    return run_formed(plan, scales, plan.lines, vectors, tile, shards, to);
-  }
+  const double* scales = plan.needs_norms ? decision.scales : nullptr;
+  if (plan.bucket > 0) return run_formed(plan, scales, plan.lines, vectors, tile, shards, to);
   std::vector<const void*> rows(vectors.x.begin(), vectors.x.end());
   rows.resize(static_cast<std::size_t>(plan.lines), nullptr);
-  run({rows, vectors.columns, vectors.dtype}, tile, shards, to);
+  run({rows, vectors.columns, vectors.dtype, {scales, plan.n}}, tile, shards, to);
 }
 
 void shard_norms(const Plan& plan, const Rows& vectors, std::int64_t tile, int shards, double* sums,

@@ -235,7 +235,8 @@ class CudaPlannedDevice final : public PlannedDevice {
   }
   std::shared_ptr<void> centre(const VotesOnDevice& votes, const Rows& vectors) override {
     std::shared_ptr<void> out = streams_->allocate(vectors.columns * size_of(vectors.dtype));
-    const auto scratch = streams_->allocate(kernels::centre_scratch_bytes());
+    const auto scratch =
+        streams_->allocate(kernels::centre_scratch_bytes(static_cast<int>(vectors.x.size())));
     kernels::centre_of_voters(votes_of(votes), {vectors.x, vectors.columns, vectors.dtype},
                               scratch.get(), out.get(), streams_->compute());
     return out;
