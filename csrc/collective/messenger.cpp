@@ -8,8 +8,9 @@
 namespace byzccl::collective {
 
 std::size_t Messenger::keep(int peer, std::unique_ptr<Work> work, std::size_t bytes,
-                            std::atomic<std::int64_t>& counter) {
-  posted_.push_back({peer, std::move(work), bytes, &counter});
+                            std::atomic<std::int64_t>& counter, const void* received) {
+  posted_.push_back(
+      {peer, std::move(work), bytes, &counter, static_cast<const std::byte*>(received)});
   return end() - 1;
 }
 
@@ -24,9 +25,12 @@ void Messenger::wait(std::size_t number, Deadline deadline) {
   posted.work.reset();
 }
 
-void Messenger::wait_through(std::size_t end) {
+void Messenger::wait_through(std::size_t end, const TakeReceived& take) {
   for (; waited_ < end; ++waited_) {
-    if (!at(waited_).detached) wait(waited_, deadline());
+    const Posted& posted = at(waited_);
+    if (posted.detached) continue;
+    wait(waited_, deadline());
+    if (take && posted.received != nullptr) take({posted.received, posted.bytes});
   }
 }
 

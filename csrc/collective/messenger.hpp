@@ -8,7 +8,9 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <memory>
+#include <span>
 #include <vector>
 
 #include "csrc/faults/waits.hpp"
@@ -45,7 +47,7 @@ class Messenger {
 
   /// Takes over a posted message and returns its number. wait() adds its bytes to `counter`.
   std::size_t keep(int peer, std::unique_ptr<Work> work, std::size_t bytes,
-                   std::atomic<std::int64_t>& counter);
+                   std::atomic<std::int64_t>& counter, const void* received = nullptr);
   /// The number of the next message.
   std::size_t end() const { return first_ + posted_.size(); }
   /// Leaves a message in flight while later ones come and go: wait_through() and clear() skip it.
@@ -62,8 +64,10 @@ class Messenger {
   void set_due(std::size_t posted, bool due) { at(posted).due = due; }
   /// Waits for one message, unless it was already waited for. @throws PeerError
   void wait(std::size_t number, Deadline deadline);
-  /// Waits for all messages before `end`, each with its own timeout. @throws PeerError
-  void wait_through(std::size_t end);
+  using TakeReceived = std::function<void(std::span<const std::byte>)>;
+  /// Waits for all messages before `end`, each with its own timeout, and passes each received one
+  /// to `take` at once. @throws PeerError
+  void wait_through(std::size_t end, const TakeReceived& take = nullptr);
 
   /// After a failed wait, returns the peers with incomplete messages, in ascending order. Calling
   /// it may terminate messages in flight.
@@ -82,6 +86,7 @@ class Messenger {
     std::unique_ptr<Work> work;  ///< null once it was waited for
     std::size_t bytes;
     std::atomic<std::int64_t>* counter;
+    const std::byte* received;  ///< null for a send
     bool due = true;
     bool detached = false;
   };

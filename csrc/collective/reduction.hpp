@@ -19,6 +19,7 @@
 #include "csrc/collective/checks/checks.hpp"
 #include "csrc/collective/checks/comparison.hpp"
 #include "csrc/collective/checks/message_reader.hpp"
+#include "csrc/collective/checks/result_digest.hpp"
 #include "csrc/collective/checks/selection_agreement.hpp"
 #include "csrc/collective/messenger.hpp"
 #include "csrc/collective/pending_report.hpp"
@@ -121,6 +122,8 @@ class Reduction {
   };
   /// It is empty unless `sketched` has begun that sum, with Call::checks_result.
   virtual Term term_of(std::size_t /*add*/) const { return {}; }
+  /// The digest of a bucket's result, if the algorithm has begun it while the result arrived.
+  virtual const ResultDigest* digest_of(std::size_t /*add*/) const { return nullptr; }
   /// Whether a result that has been written can no longer change, as it may in a repair.
   virtual bool is_final(std::int64_t /*add*/) const { return !checks_.on(); }
   virtual bool defers_results() const { return keeps_vectors() && !decides_per_bucket(); }

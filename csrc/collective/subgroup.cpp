@@ -31,7 +31,7 @@ Transfers Subgroup::gathering(void* table, std::size_t row_bytes) const {
 std::size_t Subgroup::receive(Transport& over, Channel channel, const Incoming& in) {
   const int from = rank_of(in.peer);
   return messenger_.keep(from, over.recv(from, in.data, in.bytes, channel), in.bytes,
-                         messenger_.traffic().received);
+                         messenger_.traffic().received, in.data);
 }
 
 std::size_t Subgroup::send(Transport& over, Channel channel, const ContentTag& tag,

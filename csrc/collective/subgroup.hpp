@@ -106,7 +106,9 @@ class Subgroup {
   PostedPair post_pair(const ContentTag& tag, const Outgoing& out, const Incoming& in);
   // These are as in Messenger.
   void wait(std::size_t posted) { messenger_.wait(posted, deadline()); }
-  void wait_through(std::size_t end) { messenger_.wait_through(end); }
+  void wait_through(std::size_t end, const Messenger::TakeReceived& take = nullptr) {
+    messenger_.wait_through(end, take);
+  }
   void detach(std::size_t posted) { messenger_.detach(posted); }
   Messenger::Suspended suspend() { return messenger_.suspend(); }
   void resume(const Messenger::Suspended& messages) { messenger_.resume(messages); }

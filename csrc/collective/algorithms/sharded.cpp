@@ -118,6 +118,10 @@ class Sharded final : public Reduction {
     return statuses_;
   }
 
+  const ResultDigest* digest_of(std::size_t add) const override {
+    return add < adds_.size() && adds_[add].digest ? &*adds_[add].digest : nullptr;
+  }
+
   void finish() override { finish_by_buckets(nullptr); }
 
   void finish_by_buckets(const TakeResult& take) override {
@@ -154,6 +158,7 @@ class Sharded final : public Reduction {
     std::shared_ptr<void> sums;      ///< [sums_count()] float64 over this rank's shard
     std::shared_ptr<void> combined;  ///< this shard's result, unless all of it belongs in `out`
     std::size_t sent = 0;            ///< the argument of wait_through() that awaits the result
+    std::optional<ResultDigest> digest;
   };
 
   /// The shards of a bucket that add_by_shards() has not waited for.
@@ -553,10 +558,24 @@ class Sharded final : public Reduction {
     }
   }
 
+  /// Whether the results are final as they arrive, and those that a ResultChecker will compare.
+  bool reads_arriving_results() const {
+    return call_.checks_result && all_compare() && !checks_.on() && !tools_.device.enqueues() &&
+           !tools_.vectors.path().has_voters();
+  }
+
   /// Waits for a bucket's result, then releases its buffers unless a check may need them.
   void await_result(Add& add) {
     const Timed timed(tools_.phases.gather, add.index);
-    tools_.vectors.wait_through(add.sent);
+    if (reads_arriving_results()) {
+      const std::span out(static_cast<const std::byte*>(add.bucket.out),
+                          add.result_bytes(add.bucket.d));
+      ResultDigest& digest = add.digest.emplace(out);
+      digest.read(out.subspan(add.result_bytes(add.held.begin), add.result_bytes(add.held.size())));
+      tools_.vectors.wait_through(add.sent, [&](auto part) { digest.read(part); });
+    } else {
+      tools_.vectors.wait_through(add.sent);
+    }
     if (all_compare()) {
       auto* const out = static_cast<std::byte*>(add.bucket.out);
       for (int owner = 0; owner < votes_.ranks; ++owner) {

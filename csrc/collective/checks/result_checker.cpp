@@ -9,7 +9,6 @@
 #include <utility>
 
 #include "csrc/collective/algorithms/ring_sum.hpp"
-#include "csrc/integrity/digest.hpp"
 
 namespace byzccl::collective {
 
@@ -78,10 +77,11 @@ void ResultChecker::read_earlier_results(const Reduction& reduction) {
 }
 
 void ResultChecker::read_on_host(const Reduction& reduction, std::size_t end) {
-  static const integrity::Digester digester(0);  // No fault adapts to the keys.
   for (std::size_t i = digests_.size(); i < end; ++i) {
     const rules::CheckedBlock& block = blocks_[i];
-    digests_.push_back(digester(0, block.data, block.bytes).lanes[0]);
+    const std::span bytes(static_cast<const std::byte*>(block.data), block.bytes);
+    const ResultDigest* const begun = i < results_.size() ? reduction.digest_of(i) : nullptr;
+    digests_.push_back(begun != nullptr ? begun->complete() : ResultDigest(bytes).complete());
     if (i >= results_.size() || !has_evidence()) continue;
     take_term(reduction, i);
     const std::shared_ptr<void> summary = tools_.device.allocate(summary_bytes(block.shape.dtype));

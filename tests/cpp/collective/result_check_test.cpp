@@ -169,6 +169,21 @@ TEST_CASE("the rank whose result differs in its last bits is identified") {
   CHECK(std::ranges::all_of(step.results, test::is_all_zero));
 }
 
+TEST_CASE("a result that is read as it arrives is compared in every byte") {
+  CheckedJob job("sharded");
+  job.rule = Rule::parse(GENERATE("mda(f=1)", "median"));
+  job.d = 150'001;  // Neither the shards nor their messages end where a block of the digest does.
+  job.options.chunk_bytes = 140'000;
+  check_unchanged(job, kIdentical, nullptr);
+  const int number = GENERATE(0, 2);  // to one peer, the first message of the shard and the last
+  const double place = GENERATE(0.0, 0.6, 1.0);
+  const test::Script link{[=, seen = 0](Message& m) mutable {
+    if (!m.holds(Content::kCombined) || seen++ != number) return;
+    m.flip(static_cast<std::size_t>(place * static_cast<double>(m.size() - 1)));
+  }};
+  CHECK(reduce(job, nullptr, link).report.check.finding == kResultsDiffer);
+}
+
 TEST_CASE("huge errors that cancel in the sketch are harmful") {
   const rules::SumEvidence evidence{{},          /*terms=*/1,   /*limit=*/1e-6,
                                     /*range=*/0, /*squares=*/9, /*altered=*/0};
