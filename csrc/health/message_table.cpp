@@ -433,6 +433,12 @@ std::vector<Message> gradient_messages() {
        .action = {"The step uses the other ranks' gradients"},
        .advice = {"If it recurs, inspect the rank's data and host"},
        .event = "altered"},
+      {.code = "overflow-shown",
+       .seen = "a rank's scaled gradient has overflowed, and was excluded",
+       .action = {"A later step gets NaN, so that the [[GradScaler|loss scaler]] skips it and "
+                  "lowers its scale"},
+       .event = "altered",
+       .level = Level::kInfo},
       {.code = "non-finite-steps",
        .seen = "the gradient was not finite in the last {count} steps, which a [[GradScaler|loss "
                "scaler]]'s overflows do "

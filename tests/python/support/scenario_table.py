@@ -95,6 +95,18 @@ BAD_GRADIENTS = [
         run(13, Event("nan_batch", 7, (1, 2)), warnings=NO_UPDATE, clean=0),
     ),
     row(
+        "overflow-on-one-rank",
+        CHECKS,
+        run(
+            13,
+            Event("scale_loss", 7, (2,), value=1e6),
+            **suspect(2, {"overflow-shown": ()}),
+            excluded={2: 1},
+            clean=10,
+        ),
+        program=FLOAT16,
+    ),
+    row(
         "nan-after-the-reduction",
         CHECKS,
         run(13, Event("nan_gradient", 7), warnings=NO_UPDATE, clean=10),

@@ -186,6 +186,8 @@ void bind_non_finite_gradients(py::module_& m) {
                              [](const Self& self) { return self.mode() != Self::Mode::kOff; })
       .def_property_readonly("isolates",
                              [](const Self& self) { return self.mode() == Self::Mode::kIsolate; })
+      .def("note_loss_scaler", &Self::note_loss_scaler)
+      .def("take_shown_overflow", &Self::take_shown_overflow)
       .def("look", &Self::look, py::arg("parameters"), py::arg("gradients"), NoGil())
       .def("set_aside", &Self::set_aside, py::arg("communicator"), py::arg("ballot"),
            py::arg("parameters"), py::arg("gradients"), NoGil())

@@ -8,15 +8,16 @@
 #include <ATen/ops/isfinite.h>
 #include <ATen/ops/stack.h>
 #include <ATen/ops/where.h>
-#include "csrc/health/step.hpp"
 
 #include <algorithm>
 #include <byzccl/in_call_order.hpp>
 #include <byzccl/subgroups.hpp>
+#include <cmath>
 #include <cstddef>
 #include <limits>
 #include <utility>
 
+#include "csrc/health/suspects/observation.hpp"
 #include "torch_ext/csrc/tensor/blocking_reduction.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
@@ -33,6 +34,8 @@ constexpr int kAppliedUpdates = 3;
 constexpr int kSkippedUpdates = 20;
 /// Once such a gradient is known, the host reads the counts only after so many updates.
 constexpr int kUpdatesPerRead = 16;
+/// A loss scaler sees so many more overflows of one voter than twice those of any other.
+constexpr int kOwnOverflows = 2;
 /// The ballot of a rank that does not participate.
 constexpr double kAbstention = 0.5;
 /// A tie must not become a majority by rounding.
@@ -69,6 +72,7 @@ NonFiniteGradients::Mode NonFiniteGradients::begin_step(StepStatistics& statisti
                                                         Communicator& communicator,
                                                         const Rule& rule, const Ballot& ballot,
                                                         bool may_isolate) {
+  shows_overflow_ = false;
   if (is_captured_) return mode_;
   if (is_capturing(communicator.device())) {
     // Replays repeat the vote for ever, so an overflow must not cause it. The ranks that hold
@@ -79,12 +83,21 @@ NonFiniteGradients::Mode NonFiniteGradients::begin_step(StepStatistics& statisti
       mode_ = Mode::kOff;
     return mode_;
   }
-  const bool has_failed = statistics.has_failed_closed(has_subgroups(communicator));
+  const std::vector<StepStatistics::Step> latest = statistics.latest_failures();
+  health::Step failures;
+  for (const StepStatistics::Step& each : latest) failures.reports.push_back(&each->report);
+  const bool has_failed = failures.has_failed(has_subgroups(communicator));
   if (!may_isolate || !ballot.enforce) {
     steps_left_ = 0;
     return mode_ = has_failed ? Mode::kLook : Mode::kOff;
   }
   restores_ = !ballot.discards_non_finite;
+  // Only then have the ranks compared their decisions, so that all know the same broken vectors.
+  const bool are_reports_equal = communicator.algorithm() == Algorithm::kSketched &&
+                                 ballot.checks_result && !has_subgroups(communicator);
+  shows_overflow_ = !has_failed && restores_ && are_reports_equal && is_overflow_hidden(failures);
+  if (shows_overflow_ && has_loss_scaler_) has_shown_overflow_ = true;
+  if (shows_overflow_) steps_left_ = std::max(steps_left_, 1);
   if (steps_left_ == 0) {
     const bool was_isolating = mode_.exchange(Mode::kOff) == Mode::kIsolate;
     if (!has_failed && !(was_isolating && is_still_needed(communicator, rule, ballot))) {
@@ -99,6 +112,26 @@ NonFiniteGradients::Mode NonFiniteGradients::begin_step(StepStatistics& statisti
   }
   --steps_left_;
   return mode_ = Mode::kIsolate;
+}
+
+/// A loss scaler that never sees the overflows of rare samples keeps a scale at which they never
+/// count. Those samples occur on all ranks, whereas a faulty device must not ruin the scale.
+bool NonFiniteGradients::is_overflow_hidden(const health::Step& failures) {
+  were_scaled_ = were_scaled_ || health::may_be_scaled(failures.reports);
+  if (!were_scaled_) return false;
+  for (const Report* report : failures.reports) {
+    for (const int voter : report->broken) {
+      const bool has_overflowed =
+          voter < std::ssize(report->reach) && std::isinf(report->reach[voter]);
+      int most = 0;
+      for (const auto& [other, count] : shown_overflows_)
+        most = std::max(most, other == voter ? 0 : count);
+      if (!has_overflowed || shown_overflows_[voter] >= 2 * most + kOwnOverflows) continue;
+      ++shown_overflows_[voter];
+      return true;
+    }
+  }
+  return false;
 }
 
 /// The ranks that have set a gradient aside send NaN to the step's own rule. Its failure is known
@@ -128,12 +161,14 @@ at::Tensor NonFiniteGradients::set_aside(Communicator& communicator, const Ballo
   const InCallOrder order;
   const at::Tensor largest = largest_values(gradients);
   const at::Tensor excess = largest.div(kLargestSafeValue).to(at::kFloat).nan_to_num(0, 0).max();
+  // Only the ranks themselves know their scalers, so they vote on that too.
+  const at::Tensor shows = at::full({1}, shows_overflow_ && has_loss_scaler_, excess.options());
   const at::Tensor votes =
-      at::cat({at::isfinite(largest).logical_not().to(at::kFloat), excess.unsqueeze(0)});
+      at::cat({at::isfinite(largest).logical_not().to(at::kFloat), shows, excess.unsqueeze(0)});
   if (!ballot.vote.counts()) votes.fill_(kAbstention);
   reduce_whole(communicator, rule_for_votes(communicator), {votes},
                {.lowers_f = ballot.lowers_f, .checks_result = ballot.checks_result});
-  const at::Tensor is_non_finite = votes.slice(0, 0, -1).gt(kMajority);
+  const at::Tensor is_non_finite = votes.slice(0, 0, -2).gt(kMajority);
   // If nothing is left to protect, the rule must fail closed, and must not learn from zeros.
   const at::Tensor aside = is_non_finite.logical_and(is_non_finite.all().logical_not());
   // Unlike a logarithm, the bits of the exponent are the same on every device.
@@ -144,6 +179,7 @@ at::Tensor NonFiniteGradients::set_aside(Communicator& communicator, const Ballo
   for (std::size_t i = 0; i < gradients.size(); ++i)
     gradients[i].masked_fill_(aside[static_cast<std::int64_t>(i)], 0).div_(scale);
   at::Tensor factors = at::where(aside, restores_ ? kNotANumber : 1.0, scale);
+  factors.masked_fill_(votes[-2].gt(kMajority), kNotANumber);
   if (is_captured_) return factors;
   count(parameters, is_non_finite);
   const at::Tensor has_acted = aside.any().logical_or(scale.gt(1));

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Finds the parameters whose gradients stay non-finite, and keeps them out of the reductions, which
 // would otherwise fail closed for all other parameters too (docs/guide/bad_gradients.md). It also
-// scales down finite gradients whose distances overflow.
+// scales down finite gradients whose distances overflow, and shows a loss scaler the overflows that
+// the rule has excluded.
 
 #pragma once
 
@@ -14,12 +15,13 @@
 #include <set>
 #include <vector>
 
+#include "csrc/health/step.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 
 namespace byzccl::torch {
 
-/// It does nothing until a reduction has failed closed. Its mode depends only on reports that all
+/// It does nothing until a gradient was not finite. Its mode depends only on reports that all
 /// ranks have read, so they make the same calls. One thread at a time may run the steps.
 class NonFiniteGradients {
  public:
@@ -37,6 +39,11 @@ class NonFiniteGradients {
   Mode begin_step(StepStatistics& statistics, Communicator& communicator, const Rule& rule,
                   const Ballot& ballot, bool may_isolate);
   Mode mode() const { return mode_; }
+
+  /// Declares that a loss scaler skips each update that is not finite.
+  void note_loss_scaler() { has_loss_scaler_ = true; }
+  /// Whether a step since the last call has had NaN as its result for the sake of that scaler.
+  bool take_shown_overflow() { return has_shown_overflow_.exchange(false); }
 
   /// For kLook. `gradients` has this rank's values for each of the `parameters`.
   void look(const Tensors& parameters, const Tensors& gradients);
@@ -67,6 +74,7 @@ class NonFiniteGradients {
     int applied = 0;
   };
 
+  bool is_overflow_hidden(const health::Step& failures);
   bool is_still_needed(Communicator& communicator, const Rule& rule, const Ballot& ballot);
   void count(const Tensors& parameters, const at::Tensor& is_non_finite);
   Tensors take_most_affected();
@@ -78,6 +86,12 @@ class NonFiniteGradients {
   int next_series_ = 1;
   int quiet_steps_ = 0;
   at::Tensor has_set_aside_;  // in the current series; a scalar of bool, or undefined
+
+  std::atomic<bool> has_loss_scaler_ = false;
+  std::atomic<bool> has_shown_overflow_ = false;
+  bool shows_overflow_ = false;         // in the current step
+  bool were_scaled_ = false;            // whether the gradients have had the size of scaled ones
+  std::map<int, int> shown_overflows_;  // by voter
 
   std::mutex mutex_;  // guards the members below
   std::map<std::vector<Key>, Counts> counts_;

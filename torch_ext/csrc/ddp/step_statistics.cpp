@@ -5,10 +5,10 @@
 
 #include <algorithm>
 #include <chrono>
+#include <ranges>
 #include <string_view>
 #include <utility>
 
-#include "csrc/health/step.hpp"
 #include "csrc/path/path.hpp"
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
@@ -67,7 +67,7 @@ void StepStatistics::keep(StepReport step) {
     counts_.last_failed_step = step.step;
   }
   const bool report_may_have_failed =
-      report.failed || report.check.finding == ResultFinding::kNotFinite;
+      report.failed || !report.broken.empty() || report.check.finding == ResultFinding::kNotFinite;
   last_ = std::make_shared<StepReport>(std::move(step));
   if (report_may_have_failed) failures_.push_back(last_);
   // One rank alone may have read further than the others.
@@ -259,12 +259,11 @@ void StepStatistics::read_due() {
   while (is_next_due()) read_next();
 }
 
-bool StepStatistics::has_failed_closed(bool has_subgroups) {
+std::vector<StepStatistics::Step> StepStatistics::latest_failures() {
   read_due();
   const std::lock_guard lock(mutex_);
-  return std::ranges::any_of(failures_, [&](const Step& each) {
-    return each->step == read_by_all_ - 1 && health::has_failed_closed(each->report, has_subgroups);
-  });
+  const auto is_latest = [&](const Step& each) { return each->step == read_by_all_ - 1; };
+  return failures_ | std::views::filter(is_latest) | std::ranges::to<std::vector>();
 }
 
 void StepStatistics::watch(bool on) {

@@ -51,9 +51,10 @@ class StepStatistics {
   /// The counts of the reports that have been read by now.
   StepCounts counts_so_far() const;
 
-  /// Whether a reduction has failed closed in the newest step that all ranks have read. Between the
-  /// same two steps they all get the same answer. It may wait and throw as steps() does.
-  bool has_failed_closed(bool has_subgroups);
+  /// The reports of the newest step that all ranks have read, if they have failed closed or found a
+  /// broken vector. Between the same two steps, all ranks get the same ones. It may wait and throw
+  /// as steps() does.
+  std::vector<Step> latest_failures();
 
   /// Whether steps are kept for steps() from now on.
   void watch(bool on);
@@ -94,7 +95,7 @@ class StepStatistics {
   bool watched_ = false;
   std::deque<Step> kept_;
   std::optional<std::deque<Step>> for_monitor_;
-  std::deque<Step> failures_;           // those of the latest steps that may have failed closed
+  std::deque<Step> failures_;           // those of the latest steps, for latest_failures()
   std::int64_t read_by_all_ = 0;        // the number of steps that every rank has read by now
   std::optional<at::Device> followed_;  // set by follow_replays()
   std::exception_ptr late_error_;

@@ -19,6 +19,7 @@
 #include "csrc/rule/job_setting.hpp"
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
+#include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/loop/backward_passes.hpp"
 #include "torch_ext/csrc/loop/equal_checksums.hpp"
 #include "torch_ext/csrc/loop/loop_job.hpp"
@@ -238,6 +239,7 @@ RobustDataParallel::RobustDataParallel(DataParallelOptions options,
   BYZCCL_CHECK(!options.ceiling || hook_->history() || widens(options, *communicator_),
                "ceiling needs the history filter, or the recipe against faults with its own rule");
   attach_hooks();
+  if (precision_->scales()) hook_->non_finite_gradients().note_loss_scaler();
   monitor_ = std::make_unique<LoopMonitor>(
       LoopMonitor::Replica{*job_, *communicator_, *hook_, *reducer_, tensors_.parameters,
                            tensors_.buffers, *precision_, isolates(options, *communicator_)},

@@ -68,6 +68,10 @@ void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
   const health::LostUpdates::Seen seen{guard_.lost_in_a_row(), has_non_finite(),
                                        [this] { return last_passes_; }, replays};
   monitor_.take_all(health::LostUpdates::kName, lost_updates_.after_step(monitor_, step, seen));
+  if (hook_.non_finite_gradients().take_shown_overflow()) {
+    monitor_.take_all(health::LastingNotices::kName,
+                      {health::Notice{"overflow-shown", step.number}});
+  }
   const auto names_of = [this](const health::LastingNotices::Ids& ids) {
     std::vector<std::string> names;
     for (const auto& [name, parameter] : parameters_) {
