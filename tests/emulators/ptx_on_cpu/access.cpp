@@ -69,6 +69,7 @@ void copy_later(const Instruction& in, Warp& warp, Lanes lanes) {
   for_each(lanes, [&](int lane) {
     const Word bytes = warp[in.operand[3]][lane];
     warp.copies(lane).back().push_back({&in, warp[in.operand[0]][lane], warp[in.operand[1]][lane],
+                                        static_cast<std::size_t>(warp[in.operand[2]][lane]),
                                         static_cast<std::size_t>(bytes)});
   });
 }
@@ -102,7 +103,7 @@ Operation find(const std::string& name) {
 }  // namespace
 
 Operation find_access(const std::string& name, const std::string& type) {
-  if (name == "cp.async.cg.shared.global") return copy_later;
+  if (name == "cp.async.cg.shared.global" || name == "cp.async.ca.shared.global") return copy_later;
   if (name == "cp.async.commit_group") return end_batch;
   if (name == "cp.async.wait_group") return land_copies;
   if (type == "s8") return find<std::int8_t>(name);

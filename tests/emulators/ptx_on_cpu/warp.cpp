@@ -202,13 +202,12 @@ void Warp::stop(Lanes lanes, State state, int at) {
 }
 
 void Warp::land(const Copy& copy, int lane) {
-  constexpr std::size_t kBytes = 16;
   const Instruction& in = *copy.instruction;
-  const Word to = aligned(in, copy.to, kBytes);
-  check(in, Space::kShared, thread(lane), to, kBytes, Access::kWrite);
-  std::memset(reinterpret_cast<void*>(to), 0, kBytes);
+  const Word to = aligned(in, copy.to, copy.size);
+  check(in, Space::kShared, thread(lane), to, copy.size, Access::kWrite);
+  std::memset(reinterpret_cast<void*>(to), 0, copy.size);
   if (copy.bytes == 0) return;
-  check(in, Space::kGlobal, thread(lane), aligned(in, copy.from, kBytes), copy.bytes,
+  check(in, Space::kGlobal, thread(lane), aligned(in, copy.from, copy.size), copy.bytes,
         Access::kRead);
   std::memcpy(reinterpret_cast<void*>(to), reinterpret_cast<const void*>(copy.from), copy.bytes);
 }

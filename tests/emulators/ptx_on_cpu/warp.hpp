@@ -34,7 +34,8 @@ struct Copy {
   const Instruction* instruction;
   Word to;
   Word from;
-  std::size_t bytes;
+  std::size_t size;
+  std::size_t bytes;  ///< So many are read, and the rest are zeros.
 };
 
 class Warp {
