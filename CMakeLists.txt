@@ -113,7 +113,10 @@ if(NOT BYZCCL_TORCH STREQUAL "OFF")
 endif()
 
 include(cmake/Highway.cmake)
-include(cmake/Json.cmake)
+find_package(nlohmann_json 3.10 CONFIG)  # No installed header of byzccl includes it.
+if(NOT nlohmann_json_FOUND)
+  message(FATAL_ERROR "Install nlohmann-json3-dev (Debian, Ubuntu) or nlohmann_json (conda-forge).")
+endif()
 add_subdirectory(csrc)
 # pip passes an environment variable here, which users also set to 1 or 0.
 if(NOT BYZCCL_CUDA MATCHES "^(AUTO|auto)?$")

@@ -18,7 +18,7 @@ list(REMOVE_ITEM sources ${health_sources})
 add_library(byzccl_health OBJECT ${health_sources})
 target_include_directories(byzccl_health PRIVATE ${PROJECT_SOURCE_DIR} ${PROJECT_SOURCE_DIR}/include)
 target_compile_options(byzccl_health PRIVATE $<$<CONFIG:Release>:-O1>)  # It computes little.
-target_link_libraries(byzccl_health PRIVATE byzccl_flags byzccl_json ZLIB::ZLIB)
+target_link_libraries(byzccl_health PRIVATE byzccl_flags nlohmann_json::nlohmann_json ZLIB::ZLIB)
 add_library(byzccl SHARED ${sources} $<TARGET_OBJECTS:byzccl_health>)
 add_library(byzccl::byzccl ALIAS byzccl)
 target_include_directories(byzccl

@@ -30,7 +30,7 @@ file(GLOB support_sources CONFIGURE_DEPENDS cpp/support/*.cpp)
 list(FILTER support_sources EXCLUDE REGEX "/main\\.cpp$")
 add_library(test_support STATIC ${support_sources})
 target_include_directories(test_support PUBLIC cpp ${PROJECT_SOURCE_DIR})
-target_link_libraries(test_support PUBLIC byzccl::byzccl byzccl_flags byzccl_json test_main
+target_link_libraries(test_support PUBLIC byzccl::byzccl byzccl_flags nlohmann_json::nlohmann_json test_main
   PRIVATE fibers)
 # Reading Catch2 takes longer than compiling what most tests say.
 target_precompile_headers(test_support PRIVATE
@@ -194,7 +194,7 @@ if(TARGET byzccl_torch)
   # Python tests run it and the examples.
   add_executable(scenario_player libtorch/scenario_player.cpp)
   target_include_directories(scenario_player PRIVATE ${PROJECT_SOURCE_DIR})
-  target_link_libraries(scenario_player PRIVATE byzccl_torch byzccl_json byzccl_flags)
+  target_link_libraries(scenario_player PRIVATE byzccl_torch nlohmann_json::nlohmann_json byzccl_flags)
   target_compile_options(scenario_player PRIVATE -O0)
   if(TARGET byzccl_torch_cuda)
     add_dependencies(scenario_player byzccl_torch_cuda)
@@ -204,7 +204,7 @@ if(TARGET byzccl_torch)
     libtorch/training_loop_test.cpp libtorch/verified_collectives_test.cpp)
   add_executable(libtorch_tests ${libtorch_files})
   byzccl_unity_build(8 libtorch_tests)
-  target_link_libraries(libtorch_tests PRIVATE byzccl_torch byzccl_json test_support)
+  target_link_libraries(libtorch_tests PRIVATE byzccl_torch nlohmann_json::nlohmann_json test_support)
   target_compile_options(libtorch_tests PRIVATE -O0)
   # The ranks are threads, and the flight recorder of torch 2.11 adds a group without its lock.
   add_file_tests(libtorch_tests FILES ${libtorch_files} LABELS slow
@@ -220,7 +220,7 @@ if(TARGET byzccl_python AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
 
   add_executable(replayed_loop EXCLUDE_FROM_ALL libtorch/replayed_loop.cpp)
   target_link_libraries(replayed_loop PRIVATE byzccl_torch wheel::c10_cuda cuda_headers
-    ${cuda_of_torch}/lib/libcudart.so.${BYZCCL_TORCH_CUDA_MAJOR} byzccl_json byzccl_flags)
+    ${cuda_of_torch}/lib/libcudart.so.${BYZCCL_TORCH_CUDA_MAJOR} nlohmann_json::nlohmann_json byzccl_flags)
   target_compile_options(replayed_loop PRIVATE -O0)
   add_dependencies(replayed_loop cpp_loop)  # That brings the library's CUDA part.
 

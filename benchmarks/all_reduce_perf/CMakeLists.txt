@@ -10,9 +10,9 @@ endif()
 add_library(all_reduce_perf_host STATIC EXCLUDE_FROM_ALL
   groups.cpp options.cpp processes_over_mpi.cpp vectors.cpp)
 set_source_files_properties(options.cpp PROPERTIES COMPILE_OPTIONS -O0)
-target_include_directories(all_reduce_perf_host SYSTEM PUBLIC
-  ${CLI11_INCLUDE_DIR} ${NLOHMANN_JSON_INCLUDE_DIR})
-target_link_libraries(all_reduce_perf_host PUBLIC bench_machine PRIVATE byzccl_flags)
+target_include_directories(all_reduce_perf_host SYSTEM PUBLIC ${CLI11_INCLUDE_DIR})
+target_link_libraries(all_reduce_perf_host PUBLIC bench_machine nlohmann_json::nlohmann_json
+  PRIVATE byzccl_flags)
 
 set(BYZCCL_MPI AUTO CACHE STRING "Let byzccl_all_reduce_perf use MPI: AUTO, ON or OFF")
 if(NOT BYZCCL_MPI STREQUAL "OFF")

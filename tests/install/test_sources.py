@@ -38,7 +38,7 @@ def test_a_missing_highway_is_named_with_its_package(tmp_path: Path) -> None:
 
 
 def test_a_missing_nlohmann_json_is_named_with_its_package(tmp_path: Path) -> None:
-    hidden = [f"-DCMAKE_FIND_ROOT_PATH={tmp_path}", "-DCMAKE_FIND_ROOT_PATH_MODE_INCLUDE=ONLY"]
+    hidden = [f"-DCMAKE_FIND_ROOT_PATH={tmp_path}", "-DCMAKE_FIND_ROOT_PATH_MODE_PACKAGE=ONLY"]
     cmake = Path(sys.executable).with_name("cmake")
     command = [cmake, "-S", ROOT, "-B", tmp_path, "-DBYZCCL_HIGHWAY=OFF", *hidden]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
