@@ -6,6 +6,7 @@
 #include <byzccl/error.hpp>
 #include <charconv>
 #include <map>
+#include <ranges>
 
 #include "csrc/base/printable.hpp"
 
@@ -112,12 +113,7 @@ Warning with_advice(Warning warning, Language language) {
 }
 
 std::string join(const std::vector<std::string>& texts, std::string_view between) {
-  std::string all;
-  for (const std::string& text : texts) {
-    if (&text != texts.data()) all += between;
-    all += text;
-  }
-  return all;
+  return texts | std::views::join_with(between) | std::ranges::to<std::string>();
 }
 
 }  // namespace byzccl::health

@@ -5,6 +5,7 @@
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
 #include <charconv>
+#include <ranges>
 #include <tuple>
 
 #include "csrc/base/printable.hpp"
@@ -24,11 +25,8 @@ bool is_before(const Line& a, const Line& b) {
 
 std::vector<std::string_view> words_of(std::string_view line) {
   std::vector<std::string_view> words;
-  line = line.substr(0, line.find('#'));
-  for (std::size_t begin = 0; (begin = line.find_first_not_of(' ', begin)) < line.size();) {
-    const std::size_t end = std::min(line.find(' ', begin), line.size());
-    words.push_back(line.substr(begin, end - begin));
-    begin = end;
+  for (const auto word : std::views::split(line.substr(0, line.find('#')), ' ')) {
+    if (!word.empty()) words.emplace_back(word);
   }
   return words;
 }

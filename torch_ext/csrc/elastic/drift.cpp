@@ -10,6 +10,7 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <ranges>
 
 #include "csrc/path/path.hpp"
 #include "csrc/recovery/members.hpp"
@@ -61,8 +62,9 @@ std::string ranks_text(const ReductionSequence& exchanges, const std::vector<int
 /// Joins the texts of the items. Returns kNoNames if there are none.
 template <class Items, class Text>
 std::string said_of(const Items& items, const char* between, const Text& text) {
-  std::string all;
-  for (const auto& item : items) all += concat(all.empty() ? "" : between, text(item));
+  const auto all = items | std::views::transform(text) |
+                   std::views::join_with(std::string_view(between)) |
+                   std::ranges::to<std::string>();
   return all.empty() ? kNoNames : all;
 }
 

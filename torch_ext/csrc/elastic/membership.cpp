@@ -15,7 +15,7 @@
 #include <numeric>
 #include <optional>
 #include <random>
-#include <sstream>
+#include <ranges>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 
 #include "csrc/recovery/members.hpp"
@@ -71,11 +71,9 @@ bool lists(const recovery::HeartbeatNames& names, int rank, const std::string& n
 }
 
 /// Splits a text in which every token is followed by a space.
-std::vector<std::string> words_in(const std::string& text) {
-  std::vector<std::string> words;
-  std::istringstream stream(text);
-  for (std::string word; std::getline(stream, word, ' ');) words.push_back(word);
-  return words;
+std::vector<std::string> words_in(std::string_view text) {
+  if (text.ends_with(' ')) text.remove_suffix(1);
+  return std::views::split(text, ' ') | std::ranges::to<std::vector<std::string>>();
 }
 
 /// Serializes a new formation for Membership::read().
