@@ -191,7 +191,8 @@ slow-test: setup
 style: setup
 	$(call stage,Style and docs)
 	@$(CONFIGURE_TEST)
-	@$(call while_building,$(BUILD) $(TORCH_CUDA_TARGET),$(SUBMAKE) stage= lint docs)
+	@$(BUILD) byzccl_python
+	@$(call while_building,$(BUILD) $(TORCH_CUDA_TARGET),$(SUBMAKE) -o test-package stage= lint docs)
 
 # Tests often leave a core idle, so clang-tidy runs in their background.
 ci: SAMPLE = $(shell git rev-parse --short=8 HEAD)
@@ -336,7 +337,7 @@ slurm-test: build
 	@$(BUILD) torch_on_cpu
 	@$(PYTEST) tests/install/under_slurm*.py
 
-docs: setup
+docs: test-package
 	$(call stage,Docs)
 	@$(BIN)/python -m pip install -q --disable-pip-version-check -r docs/requirements.txt
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict  # --quiet would disable --strict.

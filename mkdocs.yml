@@ -48,6 +48,7 @@ markdown_extensions:
 hooks:
   - docs/reference/python_api.py
   - docs/reference/cpp_api.py
+  - docs/reference/messages.py
   - docs/style/quoted_code.py
   - docs/style/outside_pages.py
 

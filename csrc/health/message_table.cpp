@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The wording of every message. After a change, run `python docs/reference/messages.py`.
+// The wording of every message.
 
 #include "csrc/health/messages.hpp"
 

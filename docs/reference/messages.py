@@ -1,28 +1,27 @@
 # SPDX-License-Identifier: MIT
-"""Writes the sections of messages.md from the table of messages."""
+"""A hook of MkDocs: the site's messages.md lists all messages of the built package."""
 
 from __future__ import annotations
 
 import logging
 import re
-import textwrap
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from mkdocs.structure.pages import Page
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "torch_ext"))
+
 from byzccl._messages import SECTIONS, Message, Repeat
 
-PAGE = Path(__file__).with_suffix(".md")
-MARK = "<!-- `python docs/reference/messages.py` writes the rest of this page. -->\n"
 REPEATS: dict[int, str] = {Repeat.ONCE: "once", Repeat.TENFOLD: "the 1st, 10th, 100th, ... time"}
 
 
 def item(label: str, text: str) -> str:
     text = re.sub(r"\{(\w+)[^}]*\}", lambda found: f"`{found[1].upper()}`", text)
     text = text.replace("``", "` `").replace("*", r"\*")
-    # A span of code must stay in one line.
-    text = re.sub(r"`[^`]+`", lambda found: found[0].replace(" ", "\0"), f"- **{label}:** {text}.")
-    filled = textwrap.fill(text, 118, subsequent_indent="  ", break_on_hyphens=False)
-    return filled.replace("\0", " ")
+    return f"- **{label}:** {text}."
 
 
 def entry(code: str, message: Message) -> Iterator[str]:
@@ -39,13 +38,11 @@ def entry(code: str, message: Message) -> Iterator[str]:
                 yield item("Or" if k else label, text)
 
 
-def updated_page() -> str:
-    lines = []
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    if page.file.name != "messages":
+        return markdown
+    lines = [markdown]
     for title, messages in SECTIONS.items():
         lines.append(f"\n## {title}")
         lines += (line for pair in messages.items() for line in entry(*pair))
-    return PAGE.read_text().partition(MARK)[0] + MARK + "\n".join(lines) + "\n"
-
-
-if __name__ == "__main__":
-    PAGE.write_text(updated_page())
+    return "\n".join(lines) + "\n"

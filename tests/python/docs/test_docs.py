@@ -169,7 +169,6 @@ def test_the_table_of_options_says_who_accepts_each() -> None:
         assert stated and stated == rows.keys() & names, letter
 
 
-@pytest.mark.parametrize("path", ["pictures/combinations.py", "reference/messages.py"])
-def test_a_generated_table_is_that_of_the_code(path):
-    script = runpy.run_path(ROOT / "docs" / path)
+def test_the_table_of_combinations_is_that_of_the_code():
+    script = runpy.run_path(ROOT / "docs/pictures/combinations.py")
     assert script["PAGE"].read_text() == script["updated_page"](), f"run {script['__file__']}"

@@ -30,7 +30,7 @@ def test_links_resolve(page):
 
 def test_messages_docstrings_and_comments_name_pages_that_exist() -> None:
     texts = {folder: sources(folder) for folder in FOLDERS}
-    for name in ("CHANGELOG.md", "Makefile", "docs/reference/messages.md"):
+    for name in ("CHANGELOG.md", "Makefile"):
         texts[name] = (ROOT / name).read_text()
     for place, text in texts.items():
         joined = re.sub(r'"\n *f?"', "", text)  # A message may continue in the next literal.
@@ -79,7 +79,6 @@ def test_the_reference_links_every_installed_header():
 def test_the_guide_for_operators_quotes_messages_that_exist() -> None:
     guide = (ROOT / "docs/guide/operations.md").read_text()
     tables = guide.partition("## After a fault")[2].partition("\n#")[0]
-    tables += (ROOT / "docs/reference/messages.md").read_text()
     quoted = spans("\n".join(re.findall(r"^\| (.*?) \|", tables, re.MULTILINE)))
     code = re.sub(r'"\n *f?"', "", sources("torch_ext", "csrc"))
     assert len(quoted) > 8 and [text for text in quoted if text not in code] == []
