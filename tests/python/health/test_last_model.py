@@ -49,6 +49,18 @@ def test_check_model_changes_nothing_in_a_healthy_job(kind, entry):
     assert steps[4:] == [4] * 4 + [8] * 4  # Each check arrives right after its step.
 
 
+@pytest.mark.parametrize("value", [nan, 6e36])
+@on_ranks(3, limit=120)
+def test_the_ruined_model_of_an_earlier_trial_is_no_copy(value):
+    said, earlier = listen(), Ddp()
+    spoil(earlier, value)
+    owner, close = (job := Ddp()).monitored("robustify", 4, **POLICY)
+    job.train(7)
+    owner.check_model()
+    close()
+    assert said == [] and clean_step(owner) == 4
+
+
 @pytest.mark.parametrize("entry", ENTRIES)
 @pytest.mark.parametrize("call", ["check_model", "close"])
 @on_ranks(3, limit=120)

@@ -11,8 +11,12 @@ import weakref
 import torch
 
 from byzccl._base.interrupts import tolerating_errors
+from byzccl._monitor.replicas.checksums import values_of
 from byzccl._torch.modules import modules_of
 from byzccl._torch.tensors import without_torch_function
+
+_LARGEST_WEIGHT = 2.0**40
+"""As in torch_ext/csrc/replicas/finite_values.cpp."""
 
 
 def _unwrapped(module: torch.nn.Module) -> torch.nn.Module:
@@ -27,11 +31,20 @@ def _layout(module: torch.nn.Module) -> list[tuple[str, torch.Size]]:
     return []
 
 
+def _is_sound(module: torch.nn.Module) -> bool:
+    with tolerating_errors():
+        values = (values_of(each) for each in module.parameters())
+        return all(each is None or bool((each.abs() <= _LARGEST_WEIGHT).all()) for each in values)
+    return False
+
+
 class ModelCopies:
     """A copy has the model's class, and parameters with the same names and shapes."""
 
     def __init__(self) -> None:
         self._found = weakref.WeakValueDictionary[int, torch.nn.Module]()
+        self._of_earlier_jobs = weakref.WeakValueDictionary[int, torch.nn.Module]()
+        """These were ruined before the first look, as by a trial that has diverged."""
         self._looks = 0
 
     def all(self) -> list[torch.nn.Module]:
@@ -45,5 +58,7 @@ class ModelCopies:
             kind = next(x for x in type(model).__mro__ if not x.__name__.startswith("FSDP"))
             layout = _layout(model)
             for each in modules_of({kind, *kind.__subclasses__()}) if layout else ():
-                if each is not model and _layout(each) == layout:
-                    self._found[id(each)] = each
+                if each is model or id(each) in self._of_earlier_jobs or _layout(each) != layout:
+                    continue
+                is_earlier = self._looks == 1 and not _is_sound(each)
+                (self._of_earlier_jobs if is_earlier else self._found)[id(each)] = each
