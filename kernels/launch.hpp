@@ -55,8 +55,8 @@ std::size_t distance_scratch_bytes(int rows, std::int64_t columns, std::int64_t 
 /// Writes sums [shards, pairs]: the float64 sums of squared differences between rows over each
 /// shard's columns, added in the order of docs/rules.md, section 1. Pairs are indexed by
 /// rules::pair_index. The columns are split into tiles of `tile` columns, a multiple of 1024, and
-/// the tiles into shards as in rules::Grid. A null row is the zero vector, and may be an extra row
-/// beyond kMaxVectors. Non-finite values propagate.
+/// the tiles into shards as in rules::Grid. The last row may be null, which means the zero vector,
+/// and may be an extra row beyond kMaxVectors. Non-finite values propagate.
 void pairwise_distances(const Vectors& rows, std::int64_t tile, int shards, double* sums,
                         void* scratch, cudaStream_t stream);
 

@@ -3,6 +3,7 @@
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -22,7 +23,7 @@ def train(rank, kind, overflows, is_robust=True, has_scaler=True):
     if kind == "DDP":
         model = DistributedDataParallel(model)
     else:
-        fully_shard(model, mesh=init_device_mesh("cpu", (N,)))
+        fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     robust = byzccl.robustify(model) if is_robust else None
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01 if has_scaler else 0.01 / FIRST_SCALE)
     scaler = torch.amp.GradScaler("cpu", FIRST_SCALE, enabled=has_scaler)
@@ -55,6 +56,11 @@ def test_rare_samples_lower_the_scale_as_they_do_without_byzccl(rank, kind):
 @on_ranks(N)
 def test_a_faulty_rank_costs_only_two_updates(rank, kind):
     assert train(rank, kind, lambda step, _: rank == 1 and step > 3) == (FIRST_SCALE / 4, 2)
+
+
+@on_ranks(8)
+def test_two_faulty_ranks_cost_no_more(rank):
+    assert train(rank, "DDP", lambda step, _: rank in (1, 5) and step > 3) == (FIRST_SCALE / 4, 2)
 
 
 @on_ranks(N)

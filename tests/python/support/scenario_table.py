@@ -100,7 +100,7 @@ BAD_GRADIENTS = [
         run(
             13,
             Event("scale_loss", 7, (2,), value=1e6),
-            **suspect(2, {"overflow-shown": ()}),
+            warnings={"non-finite-gradient": (), "overflow-shown": ()},
             excluded={2: 1},
             clean=10,
         ),

@@ -112,7 +112,6 @@ class Robust(Saving):
         for source in WrongSums(), values, self._lost_updates, self._stalls, KnownFaults():
             self._job.monitor.add(source)
         self._job.monitor.add(self._lasting)
-        self._lasting.look_for_scaler(self._job.optimizers)
         self._job.monitor.add(CeilingBreaches())
         job = weakref.proxy(self._job)
         self._meetings = Meetings(lambda: job.voters.lost_ranks())

@@ -34,8 +34,10 @@ constexpr int kAppliedUpdates = 3;
 constexpr int kSkippedUpdates = 20;
 /// Once such a gradient is known, the host reads the counts only after so many updates.
 constexpr int kUpdatesPerRead = 16;
-/// A loss scaler sees so many more overflows of one voter than twice those of any other.
-constexpr int kOwnOverflows = 2;
+/// A loss scaler sees so many overflows of a voter, until that has had none for kCalmSteps. In as
+/// many steps, a GradScaler doubles its scale.
+constexpr int kShownOverflows = 2;
+constexpr std::int64_t kCalmSteps = 2000;
 /// The ballot of a rank that does not participate.
 constexpr double kAbstention = 0.5;
 /// A tie must not become a majority by rounding.
@@ -72,6 +74,7 @@ NonFiniteGradients::Mode NonFiniteGradients::begin_step(StepStatistics& statisti
                                                         Communicator& communicator,
                                                         const Rule& rule, const Ballot& ballot,
                                                         bool may_isolate) {
+  ++steps_;
   shows_overflow_ = false;
   if (is_captured_) return mode_;
   if (is_capturing(communicator.device())) {
@@ -95,7 +98,10 @@ NonFiniteGradients::Mode NonFiniteGradients::begin_step(StepStatistics& statisti
   // Only then have the ranks compared their decisions, so that all know the same broken vectors.
   const bool are_reports_equal = communicator.algorithm() == Algorithm::kSketched &&
                                  ballot.checks_result && !has_subgroups(communicator);
-  shows_overflow_ = !has_failed && restores_ && are_reports_equal && is_overflow_hidden(failures);
+  const bool may_show = !has_failed && restores_ && are_reports_equal;
+  // It waits for one step, in which Python looks for the scaler.
+  shows_overflow_ =
+      std::exchange(is_overflow_due_, may_show && is_overflow_hidden(failures)) && may_show;
   if (shows_overflow_ && has_loss_scaler_) has_shown_overflow_ = true;
   if (shows_overflow_) steps_left_ = std::max(steps_left_, 1);
   if (steps_left_ == 0) {
@@ -115,23 +121,20 @@ NonFiniteGradients::Mode NonFiniteGradients::begin_step(StepStatistics& statisti
 }
 
 /// A loss scaler that never sees the overflows of rare samples keeps a scale at which they never
-/// count. Those samples occur on all ranks, whereas a faulty device must not ruin the scale.
+/// count. Those end once the scale fits, whereas a faulty device must not ruin the scale.
 bool NonFiniteGradients::is_overflow_hidden(const health::Step& failures) {
   were_scaled_ = were_scaled_ || health::may_be_scaled(failures.reports);
-  if (!were_scaled_) return false;
+  bool is_hidden = false;
   for (const Report* report : failures.reports) {
     for (const int voter : report->broken) {
-      const bool has_overflowed =
-          voter < std::ssize(report->reach) && std::isinf(report->reach[voter]);
-      int most = 0;
-      for (const auto& [other, count] : shown_overflows_)
-        most = std::max(most, other == voter ? 0 : count);
-      if (!has_overflowed || shown_overflows_[voter] >= 2 * most + kOwnOverflows) continue;
-      ++shown_overflows_[voter];
-      return true;
+      if (voter >= std::ssize(report->reach) || std::isfinite(report->reach[voter])) continue;
+      Overflows& own = overflows_[voter];
+      if (steps_ - own.last_step > kCalmSteps) own.count = 0;
+      own.count += std::exchange(own.last_step, steps_) != steps_;
+      is_hidden = is_hidden || own.count <= kShownOverflows;
     }
   }
-  return false;
+  return is_hidden && were_scaled_;
 }
 
 /// The ranks that have set a gradient aside send NaN to the step's own rule. Its failure is known

@@ -73,6 +73,11 @@ class NonFiniteGradients {
     int updates = 0;
     int applied = 0;
   };
+  /// The steps in which a voter has overflowed, since it was last calm for long.
+  struct Overflows {
+    std::int64_t count = 0;
+    std::int64_t last_step = 0;
+  };
 
   bool is_overflow_hidden(const health::Step& failures);
   bool is_still_needed(Communicator& communicator, const Rule& rule, const Ballot& ballot);
@@ -89,9 +94,11 @@ class NonFiniteGradients {
 
   std::atomic<bool> has_loss_scaler_ = false;
   std::atomic<bool> has_shown_overflow_ = false;
-  bool shows_overflow_ = false;         // in the current step
-  bool were_scaled_ = false;            // whether the gradients have had the size of scaled ones
-  std::map<int, int> shown_overflows_;  // by voter
+  bool shows_overflow_ = false;   // in the current step
+  bool is_overflow_due_ = false;  // in the next step
+  bool were_scaled_ = false;      // whether the gradients have had the size of scaled ones
+  std::int64_t steps_ = 0;
+  std::map<int, Overflows> overflows_;  // by voter
 
   std::mutex mutex_;  // guards the members below
   std::map<std::vector<Key>, Counts> counts_;

@@ -15,7 +15,7 @@ from byzccl import _C
 from byzccl._base.interrupts import tolerating_errors
 from byzccl._monitor.findings import Finding, Notice
 from byzccl._monitor.monitor import Monitor, Source, Step
-from byzccl._monitor.optimizers import ModelOptimizers
+from byzccl._monitor.optimizers import Optimizers
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.progress import around_scaled_step
 
@@ -36,20 +36,25 @@ class LastingGradients(Source):
         self.ids: set[int] = set()
         """Those of the parameters that were found so far."""
         self._notices = _C.LastingNotices(enforces)
-        self._stop_looking: Callable[[], object] = lambda: None
+        self._release_scalers: Callable[[], object] | None = None
 
-    def look_for_scaler(self, optimizers: ModelOptimizers) -> None:
-        """It looks until the first update has ended."""
-        self._optimizers = optimizers
-        see = weakref.WeakMethod(self._see_scaler)
-        release = around_scaled_step(lambda _, optimizer, __: (call := see()) and call(optimizer))
-        self._stop_looking = weakref.finalize(self, release)
+    def _look_for_scaler(self, optimizers: Optimizers) -> None:
+        """It looks until the next update has ended."""
+        cores = self.cores
 
-    @outside_compiler
-    def _see_scaler(self, optimizer: object) -> None:
-        if isinstance(optimizer, Optimizer) and self._optimizers.holds_parameters(optimizer):
-            for core in self.cores:
-                core.note_loss_scaler()
+        @outside_compiler
+        def see(_: object, optimizer: object, has_ended: bool) -> None:
+            if isinstance(optimizer, Optimizer) and optimizer in optimizers:
+                for core in cores:
+                    core.note_loss_scaler()
+
+        if self._release_scalers is None:
+            self._release_scalers = weakref.finalize(self, around_scaled_step(see))
+
+    def _stop_looking(self) -> None:
+        if self._release_scalers is not None:
+            self._release_scalers()
+        self._release_scalers = None
 
     def are_sought(self) -> bool:
         """Returns whether the last step has looked for them, as it does after a failure."""
@@ -63,6 +68,8 @@ class LastingGradients(Source):
                 self._notices.note(found, core.isolates)
 
     def after_step(self, monitor: Monitor, step: Step) -> list[Finding]:
+        if self.cores and any(each.broken and not each.failed for each in step.reports):
+            self._look_for_scaler(monitor.optimizers)
         shown = [core.take_shown_overflow() for core in self.cores]
         found: list[Finding] = [Notice("overflow-shown", step.number)] if any(shown) else []
         if self.ids:
@@ -70,3 +77,7 @@ class LastingGradients(Source):
                 monitor.core, step.number, lambda ids: _names_of(monitor, ids)
             )
         return found
+
+    def before_close(self, monitor: Monitor) -> list[Finding]:
+        self._stop_looking()
+        return []
