@@ -64,8 +64,8 @@ struct ColumnRows {
 
   /// Loads the words that start at `column`. Absent rows are infinite, and words beyond the last
   /// row are unspecified. Branches that apply to all rows are taken first; otherwise each load
-  /// would wait for the previous one. `places` is the thread's scratch of N words, `stride` apart.
-  __device__ void load(std::int64_t column, std::int64_t count, W* places, int stride,
+  /// would wait for the previous one. `places` is the thread's scratch of N words.
+  __device__ void load(std::int64_t column, std::int64_t count, const Strided<W>& places,
                        W (&words)[V][N]) const {
     const int rows = job.window.rows - first_row;
     if (count >= kColumns) {
@@ -80,10 +80,10 @@ struct ColumnRows {
 #pragma unroll 1  // a rare path, so keep the code small
       for (int i = 0; i < N; ++i) {
         const int at = v * W::kColumns;
-        places[i * stride] = i < rows ? word(first_row + i, column + at, count - at) : W{};
+        places[i] = i < rows ? word(first_row + i, column + at, count - at) : W{};
       }
 #pragma unroll
-      for (int i = 0; i < N; ++i) words[v][i] = places[i * stride];
+      for (int i = 0; i < N; ++i) words[v][i] = places[i];
     }
   }
 

@@ -204,7 +204,7 @@ __device__ unsigned combine(const Rows& x, std::int64_t column, std::int64_t cou
   using Block = ColumnBlock<W, N>;
   const Window& window = x.job.window;
   W words[V][Block::kRows];
-  x.load(column, count, shared, Block::kThreads, words);
+  x.load(column, count, {shared, Block::kThreads}, words);
   unsigned nan = replace_bad(window, words);
   if constexpr (N == kAnyRows) {
     const int first = Block::first_row(window.rows);
@@ -254,11 +254,11 @@ __device__ void combine_block(const RowTable<kMaxRows>& vectors, const ColumnJob
   if (!failed) x.find();
   const int lanes = Block::lanes(job.window.rows);
   const int width = lanes * kColumns;
-  const int lane = static_cast<int>(N == kAnyRows ? threadIdx.x % lanes : threadIdx.x);
+  const int offset = static_cast<int>(N == kAnyRows ? threadIdx.x % lanes : threadIdx.x) * kColumns;
   // Threads that share columns meet at barriers, so all of them take the same turns.
-  const std::int64_t end = job.columns + (N == kAnyRows ? lane * kColumns : 0);
+  const std::int64_t end = job.columns + (N == kAnyRows ? offset : 0);
   int nan_columns = 0;
-  for (std::int64_t column = std::int64_t{blockIdx.x} * width + lane * kColumns; column < end;
+  for (std::int64_t column = std::int64_t{blockIdx.x} * width + offset; column < end;
        column += std::int64_t{gridDim.x} * width) {
     const std::int64_t count = job.columns - column;
     C value[V][W::kColumns] = {};

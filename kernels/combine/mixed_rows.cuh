@@ -63,20 +63,20 @@ struct MixedRows {
   }
 
   /// As ColumnRows::load().
-  __device__ void load(std::int64_t column, std::int64_t count, Word* places, int stride,
+  __device__ void load(std::int64_t column, std::int64_t count, const Strided<Word>& places,
                        Word (&words)[kWords][N]) const {
     if (found.are_copies) {  // copy exactly, including the sign of a zero
       ColumnJob as_rows;
       as_rows.window.rows = job.window.rows;
       as_rows.mixes = job.mixes;
-      return Sent{vectors, as_rows, found.rows}.load(column, count, places, stride, words);
+      return Sent{vectors, as_rows, found.rows}.load(column, count, places, words);
     }
     ColumnJob as_sent;
     as_sent.window.rows = job.vectors;
     as_sent.is_aligned = job.is_aligned;
     const Sent sent{vectors, as_sent, found.rows};
     Word x[kWords][N];
-    sent.load(column, count, places, stride, x);
+    sent.load(column, count, places, x);
     unsigned bad[kWords] = {};
     const bool finishes = take_out_bad(x, bad) || found.finishes;
 #pragma unroll
@@ -97,15 +97,15 @@ struct MixedRows {
 #pragma unroll
     for (int v = 0; v < kWords; ++v) {
 #pragma unroll
-      for (int i = 0; i < N; ++i) places[i * stride] = words[v][i];
+      for (int i = 0; i < N; ++i) places[i] = words[v][i];
 #pragma unroll 1  // divisions expand to many instructions
       for (int i = 0; i < job.window.rows; ++i) {
         const bool is_bad = found.absent[i] || (found.used[i] & bad[v]) != 0;
-        const C y = places[i * stride].value / found.divisor[i] * found.scale[i];
-        places[i * stride] = is_bad ? Word::infinity() : Word{y};
+        const C y = places[i].value / found.divisor[i] * found.scale[i];
+        places[i] = is_bad ? Word::infinity() : Word{y};
       }
 #pragma unroll
-      for (int i = 0; i < N; ++i) words[v][i] = places[i * stride];
+      for (int i = 0; i < N; ++i) words[v][i] = places[i];
     }
   }
 

@@ -49,7 +49,7 @@ struct SummedRows {
   __device__ void find() const {}
 
   /// As ColumnRows::load(). Each row gets the bits that form() gives it, but for a zero's sign.
-  __device__ void load(std::int64_t column, std::int64_t count, Word* places, int stride,
+  __device__ void load(std::int64_t column, std::int64_t count, const Strided<Word>& places,
                        Word (&words)[kWords][N]) const {
     const Terms& slice = static_cast<const Terms*>(job.terms)[first_row / Terms::kRows];
     if (slice.is_valid) add_terms(slice, column, count, words);
@@ -57,20 +57,20 @@ struct SummedRows {
 #pragma unroll
     for (int v = 0; v < kWords; ++v) {
 #pragma unroll
-      for (int i = 0; i < N; ++i) places[i * stride] = slice.is_valid ? words[v][i] : Word{};
+      for (int i = 0; i < N; ++i) places[i] = slice.is_valid ? words[v][i] : Word{};
 #pragma unroll 1  // divisions expand to many instructions
       for (int i = 0; i < N && first_row + i < job.window.rows; ++i) {
         const Mix& mix = job.mixes[first_row + i];
-        C y[1] = {places[i * stride].value};
+        C y[1] = {places[i].value};
         if (!slice.is_valid) {
           form<T, 1>(vectors, mix, column + v, count - v, true, y);
         } else if (mix.divisor > 1) {
           y[0] /= static_cast<C>(mix.divisor);
         }
-        places[i * stride] = {y[0]};
+        places[i] = {y[0]};
       }
 #pragma unroll
-      for (int i = 0; i < N; ++i) words[v][i] = places[i * stride];
+      for (int i = 0; i < N; ++i) words[v][i] = places[i];
     }
   }
 

@@ -41,8 +41,9 @@ constexpr int strip_blocks() {
 
 /// Writes out [pairs] for the columns of one strip. The last row may be null, which means the zero
 /// vector. `aligned` means that all rows are aligned for kRowColumns elements. Without `volatile`,
-/// the compiler would keep the `scales` in registers, of which the sums leave none.
-template <class T, int N>
+/// the compiler would keep the `scales` in registers, of which the sums leave none. With
+/// kLacksRegisters, unaligned rows are loaded element by element.
+template <class T, int N, bool kLacksRegisters = false>
 __device__ void strip_pairs(const void* const (&rows)[N], bool aligned, ColumnRange columns,
                             double* out, const volatile Compute<T>* scales = nullptr) {
   using C = Compute<T>;
@@ -62,9 +63,10 @@ __device__ void strip_pairs(const void* const (&rows)[N], bool aligned, ColumnRa
         x[i] = i == N - 1 && row == nullptr ? Pack<T, kColumns>{} : load_row(row + column);
       }
     };
-    if (count < kColumns) {  // hoisted: a test per row cost as much as its pairs
+    // The tests are hoisted, because one for each row cost as much as its pairs.
+    if (count < kColumns || (!aligned && kLacksRegisters)) {
       load_rows([=](const T* from) { return load_first<T, kColumns>(from, count); });
-    } else if (aligned) {
+    } else if (aligned || kLacksRegisters) {
       load_rows([](const T* from) { return load_whole<Pack<T, kColumns>>(from); });
     } else {
       load_rows([](const T* from) { return load_unaligned<T, kColumns>(from); });
@@ -110,8 +112,10 @@ __global__ void __launch_bounds__(kStripThreads, (strip_blocks<T, N>()))
     __syncthreads();
   }
   const std::int64_t strip = blockIdx.x;
-  strip_pairs<T, N>(rows.x, aligned, strips.at(strip), partials + strip * rules::pair_count(N),
-                    scales.factors != nullptr ? shared.scales : nullptr);
+  constexpr bool kLacksRegisters = sizeof(T) == 2 && N > 8;  // on sm_100
+  strip_pairs<T, N, kLacksRegisters>(rows.x, aligned, strips.at(strip),
+                                     partials + strip * rules::pair_count(N),
+                                     scales.factors != nullptr ? shared.scales : nullptr);
 }
 
 /// Writes squared norms to partials [strips, n], with one block for each strip of each row.
