@@ -2,14 +2,11 @@
 // The selector on the device: one block decides, without a round trip to the host.
 //
 // The selectors are those of the host (include/byzccl/rules), with the loops over rows shared by
-// the threads of the block. Each loop waits for the one before it, so its data should be in shared
-// memory. D, the decision and the scratch move there if they fit; at n = 256 D alone is 512 KiB.
+// the threads of the block. D, the decision and the scratch stay in global memory; at n = 256 D
+// alone is 512 KiB.
 
-#include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/rules/select.hpp>
-#include <iterator>
-#include <utility>
 
 #include "kernels/device/block.cuh"
 #include "kernels/device/launch_kernel.cuh"
@@ -27,48 +24,6 @@ namespace {
 constexpr int kSelectThreads = 512;
 using SelectTeam = SortingTeam<kSelectThreads>;
 
-struct SelectShared {
-  static constexpr std::size_t kBytes = 48 << 10;
-  SortShared<kSelectThreads> sort;  // must be first: SelectTeam expects it at offset 0
-  double rest[(kBytes - sizeof(SortShared<kSelectThreads>)) / sizeof(double)];
-};
-
-template <class X>
-__device__ void copy_together(X* to, const X* from, std::size_t count) {
-  for (std::size_t i = threadIdx.x; i < count; i += blockDim.x) to[i] = from[i];
-}
-
-/// Runs rules::select() on copies in shared memory of what fits there.
-template <class Team>
-__device__ __forceinline__ void select_nearby(const Plan& plan, rules::Distances distances,
-                                              const rules::Decision& result, void* scratch) {
-  auto& shared = shared_memory<SelectShared>();
-  auto* free = plan.n > kMaxCounted ? shared.rest : reinterpret_cast<double*>(shared.sort.lines);
-  const auto take = [&](std::size_t bytes) -> double* {
-    const auto doubles = static_cast<std::ptrdiff_t>((bytes + sizeof(double) - 1) / sizeof(double));
-    return std::end(shared.rest) - free < doubles ? nullptr : std::exchange(free, free + doubles);
-  };
-  const auto n = static_cast<std::size_t>(plan.n);
-  if (double* const own = take(rules::select_scratch_bytes(plan))) scratch = own;
-  if (double* const D = plan.needs_distances ? take(sizeof(double) * plan.lines * n) : nullptr) {
-    copy_together(D, distances.D, plan.lines * n);
-    distances.D = D;
-  }
-  double* const memory = take(rules::decision_bytes(plan));
-  rules::Decision decision = memory != nullptr ? rules::decision_at(plan, memory) : result;
-  decision.scales = result.scales;
-  __syncthreads();
-  rules::select(Team{}, plan, distances, decision, scratch);
-  if (memory == nullptr) return;
-  __syncthreads();
-  copy_together(result.outcome, decision.outcome, 1);
-  copy_together(result.weights, decision.weights, rules::weight_count(plan));
-  copy_together(result.reach, decision.reach, n);
-  copy_together(result.scores, decision.scores, n);
-  copy_together(result.broken, decision.broken, n);
-  copy_together(result.flagged, decision.flagged, n);
-}
-
 /// Each rule R has its own kernel. A block executes most instructions only once, so it stalls on
 /// instruction fetch as well as on data, and a kernel with all rules would be large and spill
 /// registers.
@@ -81,7 +36,7 @@ __global__ void __launch_bounds__(kSelectThreads, 1)
   // The plan already has this kind; assigning it makes the kind a compile-time constant.
   Plan alone = rules::without_pre_aggregations(plan);
   alone.kind = kind_of<R>;
-  select_nearby<SelectTeam>(alone, distances, decision, scratch);
+  rules::select(SelectTeam{}, alone, distances, decision, scratch);
 }
 
 /// All rules with pre-aggregations share one kernel, because ptxas needs ten seconds for each copy
@@ -94,7 +49,7 @@ __global__ void __launch_bounds__(kSelectThreads, 1)
   if (plan.ranks == 0) return;
   // This is never true, but it lets the compiler omit a second copy of every rule's selector.
   if (!plan.has_pre_aggregations()) return;
-  select_nearby<BlockTeam>(plan, distances, decision, scratch);
+  rules::select(BlockTeam{}, plan, distances, decision, scratch);
 }
 
 using SelectKernel = void (*)(Plan, const Plan*, rules::Distances, rules::Decision, void*);
@@ -129,11 +84,9 @@ void select(const Plan& plan, const rules::Distances& distances, const rules::De
   }
   const SelectKernel kernel = plan.has_pre_aggregations() ? select_pre_aggregated_kernel
                                                           : kernel_of(plan.kind, rules::AllRules());
-  // Idle warps would only delay each barrier.
-  const int threads = std::min((plan.n * plan.ranks + kWarp - 1) / kWarp * kWarp, kSelectThreads);
   launch("select", kernel,
-         {.threads = static_cast<unsigned>(threads), .shared = sizeof(SelectShared)}, stream, plan,
-         chosen, distances, decision, scratch);
+         {.blocks = 1, .threads = kSelectThreads, .shared = sizeof(SortShared<kSelectThreads>)},
+         stream, plan, chosen, distances, decision, scratch);
 }
 
 }  // namespace byzccl::kernels

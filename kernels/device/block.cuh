@@ -62,14 +62,13 @@ struct Lower {
 inline constexpr int kLaneRows = kMaxVectors / kWarp;
 using SortLine = cub::WarpMergeSort<double, kLaneRows, kWarp, std::uint8_t>;
 
-/// Up to so many rows, counting is faster than sorting a line of D.
-inline constexpr int kMaxCounted = 96;
-
 template <int kThreads>
 struct SortShared {
-  typename cub::WarpReduce<Candidate>::TempStorage search;
+  union {
+    typename cub::WarpReduce<Candidate>::TempStorage search;
+    typename SortLine::TempStorage lines[kThreads / kWarp];
+  };
   int lowest;
-  alignas(double) typename SortLine::TempStorage lines[kThreads / kWarp];  ///< above kMaxCounted
 };
 
 /// Like rules::lowest(), but one warp searches for the whole block, unless n is so small that each
@@ -97,6 +96,7 @@ __device__ int lowest(SortingTeam<kThreads> team, const double* values,
 template <int kThreads>
 __device__ void sort_neighbors(SortingTeam<kThreads> team, int n, const double* D,
                                std::uint8_t* neighbors) {
+  constexpr int kMaxCounted = 96;
   if (n <= kMaxCounted) return rules::sort_neighbors<BlockTeam>(team, n, D, neighbors);
   const int warp = static_cast<int>(threadIdx.x) / kWarp;
   const int first = static_cast<int>(threadIdx.x) % kWarp * kLaneRows;
