@@ -31,10 +31,11 @@ def _layout(module: torch.nn.Module) -> list[tuple[str, torch.Size]]:
     return []
 
 
-def _is_sound(module: torch.nn.Module) -> bool:
+def _is_ruined(module: torch.nn.Module) -> bool:
+    """A module that cannot be read is not known to be ruined."""
     with tolerating_errors():
         values = (values_of(each) for each in module.parameters())
-        return all(each is None or bool((each.abs() <= _LARGEST_WEIGHT).all()) for each in values)
+        return not all(each is None or (each.abs() <= _LARGEST_WEIGHT).all() for each in values)
     return False
 
 
@@ -60,5 +61,6 @@ class ModelCopies:
             for each in modules_of({kind, *kind.__subclasses__()}) if layout else ():
                 if each is model or id(each) in self._of_earlier_jobs or _layout(each) != layout:
                     continue
-                is_earlier = self._looks == 1 and not _is_sound(each)
+                # If the model has such values too, the copy may have got them from it.
+                is_earlier = self._looks == 1 and _is_ruined(each) and not _is_ruined(model)
                 (self._of_earlier_jobs if is_earlier else self._found)[id(each)] = each
