@@ -1,8 +1,11 @@
 # SPDX-License-Identifier: MIT
 """The verifier on CUDA tensors."""
 
+from functools import partial
+
 import pytest
 import torch
+from torch.nn.functional import scaled_dot_product_attention
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -50,6 +53,30 @@ def test_healthy_models_keep_their_bits_and_cause_no_alarm(fused):
             wide = torch.nn.TransformerEncoderLayer(1024, 16, dropout=0).to("cuda", dtype)
             x = torch.randn(1024, 4, 1024, device="cuda", dtype=dtype)
             assert verify_once(lambda f=wide, x=x: f(x).backward(x)).evidence == {}
+
+    by_itself(body)
+
+
+@pytest.mark.skipif(EMULATED, reason="The emulator has neither cuDNN nor fused attention.")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
+def test_layers_with_dropout_are_verified_and_keep_their_random_numbers(dtype):
+    def work(results):
+        torch.manual_seed(0)
+        words = torch.nn.Embedding(1000, 64).to("cuda", dtype)
+        lstm = torch.nn.LSTM(64, 64, 2, dropout=0.3).to("cuda", dtype)
+        for _ in range(2):
+            x = lstm(words(torch.randint(1000, (64, 32), device="cuda")))[0]
+            heads = (x + torch.randn_like(x)).view(2, 4, 256, 64)
+            results.append(scaled_dot_product_attention(heads, heads, heads, dropout_p=0.1))
+            results[-1].sum().backward()
+
+    def body():
+        work(plain := [])
+        verified = verify_once(partial(work, checked := []))
+        assert all(map(torch.equal, plain, checked))
+        assert (verified.evidence, verified.skipped) == ({}, {})
+        names = "_cudnn_rnn", "_cudnn_rnn_backward", "normal_", "attention", "attention_backward"
+        assert all(any(x.endswith(name) for x in verified.verified) for name in names)
 
     by_itself(body)
 

@@ -154,8 +154,9 @@ def test_one_wrong_result_of_a_large_operator_is_found_wherever_it_is(operator):
 
 def test_a_large_grouped_product_and_its_gradients_are_compared_in_pieces():
     def work():
-        F.grouped_mm(a, b.mT, offs=ends).backward(torch.randn(256, 256, dtype=torch.bfloat16))
+        F.grouped_mm(a, b.mT, offs=ends).backward(gradient)
 
+    gradient = torch.randn(256, 256, dtype=torch.bfloat16)
     a, b = (torch.randn(*x, 256, 64).bfloat16().requires_grad_() for x in ((), (3,)))
     ends = torch.tensor([96, 96, 224], dtype=torch.int32)
     verified = verify_once(work, 1 << 17)
@@ -209,12 +210,15 @@ LAYERS = {
     "tanh_backward": lambda: torch.nn.GRU(16, 16),
     "embedding_dense_backward": lambda: torch.nn.Identity(),
     "bernoulli_.float": lambda: torch.nn.Dropout(0.3),
+    "normal_": lambda: lambda x: x + torch.randn_like(x),
+    "uniform_": lambda: lambda x: x + torch.rand(x.shape),
+    "random_.from": lambda: lambda x: x + torch.empty_like(x).random_(1, 9),
     "native_dropout": lambda: lambda x: torch.native_dropout(x, 0.3, True),
 }
 
 
 @pytest.mark.parametrize("operator", LAYERS)
-def test_recurrent_layers_embeddings_and_dropout_are_verified_and_keep_their_bits(operator):
+def test_recurrent_layers_embeddings_and_random_numbers_are_verified_and_keep_their_bits(operator):
     def work():
         torch.manual_seed(0)
         words, layer = torch.nn.Embedding(50, 16), LAYERS[operator]()
@@ -230,6 +234,11 @@ def test_recurrent_layers_embeddings_and_dropout_are_verified_and_keep_their_bit
         with DefectiveKernels(1, operator, seed=seed):
             results.append(name in verify_once(work).failed)
     assert any(results[3::2])
+
+
+def test_the_initialization_of_a_model_does_not_run_twice():
+    verified = verify_once(lambda: (torch.nn.Linear(8, 8), torch.nn.Embedding(8, 8)))
+    assert (verified.verified, verified.unknown) == ({}, {})
 
 
 def test_a_lack_of_memory_lowers_the_limit_for_ten_checks():

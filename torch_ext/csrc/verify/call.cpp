@@ -156,6 +156,8 @@ at::Tensor Call::tensor(std::string_view argument_name) const {
 bool Call::writes(std::size_t i) const {
   // The batch norms update their running statistics, although most schemas do not say so.
   if (argument(i).name().starts_with("running_")) return true;
+  // cuDNN's dropout advances the generators in this operand.
+  if (argument(i).name() == "dropout_state" && !traits.exempt) return true;
   // cuDNN documents that the backward pass of a recurrent layer changes what the forward pass kept.
   const bool is_kept = argument(i).name() == "reserve" || argument(i).name() == "workspace";
   if (is_kept && name().contains("_rnn_") && !traits.exempt) return true;

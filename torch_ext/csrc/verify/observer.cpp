@@ -17,6 +17,7 @@
 #include <vector>
 
 #include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/common/torch_version.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/verify/c10d_observer.hpp"
 
@@ -96,15 +97,19 @@ bool is_plain_flash_attention(const Call& call) {
   return has("dout") ? has("dq") && has("dk") && has("dv") : !has("out");
 }
 
+/// torch.nn.init draws without autograd. A second run would double the time to build a model.
+bool may_initialize(const Call& call) {
+  return !c10::GradMode::is_enabled() &&
+         (call.name() == "aten::normal_" || call.name() == "aten::uniform_");
+}
+
 bool is_set(const c10::IValue& rate) { return rate.isDouble() && rate.toDouble() != 0; }
 
 /// Some operators are pure only for some operands.
 bool is_repeatable(const Call& call, const at::Tensor& first) {
   const c10::IValue alpha = call.operand("alpha");
-  // cuDNN keeps the state of this dropout in an operand.
-  if (call.name().contains("_cudnn_rnn") && is_set(call.operand("dropout"))) return false;
-  if (call.traits.rows == Rows::kEmbedding && first.is_cuda()) {
-    // The kernel for up to 4,096 indices has a race between its batches (PyTorch PR 187687).
+  if (!BYZCCL_TORCH_SINCE(16) && call.traits.rows == Rows::kEmbedding && first.is_cuda()) {
+    // The kernel for up to 4,096 indices has a race between its batches, until PyTorch PR 187687.
     const std::int64_t indices = call.tensor("indices").numel();
     return indices <= 1024 || indices > 4096;
   }
@@ -250,6 +255,7 @@ std::unique_ptr<Observed> observe_operator(Call call, Steps steps) {
   const Tensors tensors = tensors_in(call.operands);
   if (tensors.empty() || !std::ranges::all_of(tensors, is_plain)) return nullptr;
   if (call.operands[0].isTensor() && tensors[0].numel() == 0) return nullptr;
+  if (may_initialize(call)) return nullptr;
 
   const auto on_gpu = std::ranges::find_if(tensors, [](const auto& x) { return x.is_cuda(); });
   const at::Device device = on_gpu == tensors.end() ? at::Device(at::kCPU) : on_gpu->device();

@@ -42,7 +42,7 @@ std::unordered_map<std::string, Traits> make_table() {
   add({.rounding = kLibrary, .rows = Rows::kSamples, .rotates = true, .cancels = true},
       "convolution_backward");
 
-  add({.is_random = true}, "bernoulli exponential native_dropout");
+  add({.is_random = true}, "bernoulli exponential native_dropout normal random uniform");
   // Their last results are opaque.
   add({.rounding = kLibrary, .cancels = true, .results = 3}, "mkldnn_rnn_layer _cudnn_rnn");
   add({.rounding = kLibrary, .cancels = true}, "mkldnn_rnn_layer_backward _cudnn_rnn_backward");
@@ -152,12 +152,11 @@ bool is_pointwise(const std::string& base, const std::string& overload) {
          !op->hasTag(at::Tag::nondeterministic_bitwise);
 }
 
-/// That includes the initialization of a model, which precedes the first step.
 bool only_moves_data(const std::string& base) {
   static const auto& names = *new Names(
       words("_chunk_cat _foreach_zero _fused_sdp_choice _index_put_impl _local_scalar_dense cat "
             "clone equal fill flip gather index index_select is_pinned record_stream resize roll "
-            "set split_with_sizes_copy tril triu zero arange normal uniform"));
+            "set split_with_sizes_copy tril triu zero arange"));
   return names.contains(base);
 }
 
@@ -166,8 +165,8 @@ bool is_irregular(const std::string& base, const std::string& overload) {
   // For NaN, the polynomials return an uninitialized value.
   if (base.contains("_polynomial_")) return true;
   // These depend on the size or the layout that `out` had before.
-  return overload.ends_with("out") && (base == "gelu" || base == "huber_loss" ||
-                                       base.contains("batch_norm") || base == "bernoulli");
+  static const auto& names = *new Names(words("bernoulli gelu huber_loss normal random uniform"));
+  return overload.ends_with("out") && (names.contains(base) || base.contains("batch_norm"));
 }
 
 /// The calls that such an operator makes are verified instead.
