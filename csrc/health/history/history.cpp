@@ -5,10 +5,28 @@
 #include "csrc/health/history/history.hpp"
 
 #include <algorithm>
+#include <charconv>
+#include <cstdlib>
 #include <utility>
 
 namespace byzccl::health {
 namespace {
+
+/// Early logs list no devices, so only a voter's name, such as "ranks 0 to 3 on a", has its size.
+std::int64_t ranks_in_voter(std::string_view name) {
+  name = name.substr(0, name.find(" on "));
+  constexpr std::string_view kFrom = "ranks ";
+  constexpr std::string_view kTo = " to ";
+  const std::size_t middle = name.find(kTo);
+  if (!name.starts_with(kFrom) || middle == std::string_view::npos)
+    return std::ranges::count(name, ',') + 1;
+  const auto number_at = [&](std::size_t place) {
+    int number = 0;
+    std::from_chars(name.begin() + place, name.end(), number);
+    return std::int64_t{number};
+  };
+  return std::abs(number_at(middle + kTo.size()) - number_at(kFrom.size())) + 1;
+}
 
 Run::Devices devices_of(const Json& start) {
   Run::Devices devices;
@@ -17,6 +35,8 @@ Run::Devices devices_of(const Json& start) {
   const Json& processes = are_ranks ? rows : field(start, "devices");
   if (!rows.empty() && processes.size() > rows.size())
     devices.in_row = static_cast<std::int64_t>(processes.size() / rows.size());
+  if (!rows.empty() && processes.empty())
+    devices.in_row = ranks_in_voter(logged::machine(rows.front()).host);
   for (const Json& each : processes) devices.in_order.push_back(logged::machine(each));
   devices.all.insert(devices.in_order.begin(), devices.in_order.end());
   return devices;

@@ -40,6 +40,10 @@ class History {
     std::string gap = {};    ///< what is missing from a run that does not vouch
     bool is_shared = false;  ///< whether runs that have written one file at once disagree
   };
+  struct Faults {
+    std::vector<std::int64_t> ranks;
+    std::vector<Machine> devices;
+  };
 
   // Each log's entries are given in order.
 
@@ -75,6 +79,11 @@ class History {
 
   /// Returns the devices that any run has confirmed, and none has released since.
   FaultyDevices faulty_devices() const;
+  /// Returns those that are confirmed and not released: the job ranks of this run, and the devices
+  /// of any run in its log.
+  Faults faults(std::size_t run) const;
+  /// Returns the row of the rank that a verdict names, or nothing if that is in another group.
+  std::optional<std::int64_t> row_of(std::size_t run, const Json& verdict) const;
   /// The last entry "attempt" of log 0, unless a rank was released since; or null.
   const Json& last_attempt() const { return last_attempt_; }
 

@@ -70,11 +70,7 @@ void History::note_incident(Run& run, const Json& entry, std::int64_t step) {
     void_checks_before_loads(run);
     const std::int64_t number = job_rank.value_or(rank.value_or(0));
     if (std::ranges::contains(writer.faults, number, &Run::Fault::job_rank)) return;
-    // Earlier releases logged no row.
-    const std::optional<std::int64_t> row = entry.contains("row")
-                                                ? logged::integer_if_any(field(entry, "row"))
-                                                : rank.value_or(0) / writer.devices->in_row;
-    writer.faults.push_back({number, row, remark_on(writer.first, entry)});
+    writer.faults.push_back({number, row_of(writer.first, entry), remark_on(writer.first, entry)});
   } else if (event == "withdrawn") {
     std::erase_if(writer.faults, [&](const Run::Fault& each) { return each.job_rank == job_rank; });
   } else if (event == "released") {
@@ -84,6 +80,21 @@ void History::note_incident(Run& run, const Json& entry, std::int64_t step) {
       if (place / devices.in_row == rank) release(run, devices.in_order[place]);
     }
   }
+}
+
+std::optional<std::int64_t> History::row_of(std::size_t run, const Json& verdict) const {
+  if (verdict.contains("row")) return logged::integer_if_any(field(verdict, "row"));
+  // Earlier releases logged no row.
+  return logged::integer_if_any(field(verdict, "rank")).value_or(0) /
+         latest(run).writer.devices->in_row;
+}
+
+History::Faults History::faults(std::size_t run) const {
+  Faults standing;
+  for (const Run::Fault& each : latest(run).writer.faults) standing.ranks.push_back(each.job_rank);
+  for (const auto& [machine, confirmed] : logs_.at(log_of(run)).faulty)
+    standing.devices.push_back(machine);
+  return standing;
 }
 
 void History::release(const Run& run, const Machine& machine) {

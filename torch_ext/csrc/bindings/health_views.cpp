@@ -74,6 +74,15 @@ py::object python_entry(const health::History& history, std::size_t run,
     fields["last_clean"] = python_of(health::Json(history.last_clean(run, entry)));
     fields["remark"] = history.remark_on(run, entry);
   }
+  if (event == "verdict") fields["row"] = history.row_of(run, entry);
+  if (event == "withdrawn" || event == "released") {
+    const health::History::Faults faults = history.faults(run);
+    fields["faulty_ranks"] = faults.ranks;
+    py::list devices;
+    for (const health::Machine& each : faults.devices)
+      devices.append(py::make_tuple(each.host, each.gpu));
+    fields["faulty_devices"] = devices;
+  }
   return fields;
 }
 

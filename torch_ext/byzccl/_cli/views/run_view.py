@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -342,13 +341,13 @@ class RunView:
                 )
             case "withdrawn":
                 self.alarms.withdraw(ELSEWHERE, entry["job_rank"])
-                gone = self.run, entry["job_rank"]
-                self.faults = [each for each in self.faults if (each.run, each.rank) != gone]
+                self._keep_faults(entry)
             case "well":
                 self.ranks[entry["rank"]].suspicion = ""
                 self.alarms.take_back(entry["rank"], "suspect")
             case "released":
                 self._release(entry["rank"])
+                self._keep_faults(entry)
                 said = f"{self.kind} {entry['rank']} is released"
         self.alarms.add(entry, row)
         if not self.steps:
@@ -375,13 +374,9 @@ class RunView:
                 fault.resumed_at = step if fault.resumed_at is None else min(step, fault.resumed_at)
 
     def _row(self, verdict: Entry) -> int:
-        """Earlier releases logged no row, so the name of a voter tells how many ranks it has."""
-        if "row" in verdict:
-            return ELSEWHERE if verdict["row"] is None else int(verdict["row"])
-        name = self.ranks[0].machine.host.partition(" on ")[0] if self.kind != "rank" else ""
-        span = re.fullmatch(r"ranks (\d+) to (\d+)", name)
-        width = abs(int(span[2]) - int(span[1])) + 1 if span else name.count(",") + 1
-        return min(int(verdict["rank"]) // width, len(self.ranks) - 1)
+        """Without the start entry, the reader cannot know how many ranks a row has."""
+        row = ELSEWHERE if verdict["row"] is None else int(verdict["row"])
+        return min(row, len(self.ranks) - 1) if self.began is None else row
 
     def _add_verdict(self, entry: Entry, row: int) -> None:
         machine = _machine(entry)
@@ -419,16 +414,19 @@ class RunView:
         wrong.last_step = entry["step"]
 
     def _release(self, row: int) -> None:
-        rank, width = self.ranks[row], len(self.devices) // len(self.ranks)
+        rank = self.ranks[row]
         rank.suspicion, rank.verdict, rank.left_out, self.has_stopped = "", "", False, False
         rank.damaged_at = self.failed_at = None
         self._left_out.discard(row)
         self.alarms.take_back(row)
-        own = self.devices[row * width : (row + 1) * width]
+
+    def _keep_faults(self, entry: Entry) -> None:
+        """The reader adds the faults that remain after such an entry."""
+        ranks, devices = entry["faulty_ranks"], entry["faulty_devices"]
         self.faults = [
-            each
-            for each in self.faults
-            if not (each.row == row if each.run == self.run else each.machine in own)
+            x
+            for x in self.faults
+            if (x.rank in ranks if x.run == self.run else x.machine in devices)
         ]
 
     def add_steps(self, steps: _C.StepFold) -> None:
