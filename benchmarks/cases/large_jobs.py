@@ -36,9 +36,8 @@ from byzccl._monitor.monitor import Monitor, Step
 from byzccl._monitor.sources.earlier_runs import KnownFaults
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.kept_sums import KeptSums
-from byzccl._monitor.sources.lost_updates import LostUpdates
+from byzccl._monitor.sources.observed_replicas import ObservedReplicas
 from byzccl._monitor.verifier.checks import Checks
-from byzccl._monitor.verifier.observed_replicas import ObservedReplicas
 
 EVERY, ORDINARY, DAMAGED = 10, 1, 2
 LAYERS, WIDTH = 66, 16
@@ -130,7 +129,7 @@ class _Job:
         monitor.describe(WeakModel(self._model))
         monitor.optimizers.note(self._optimizer)
         checks, replicas = Checks(monitor), ObservedReplicas()
-        for source in KeptSums(), FiniteValues(), LostUpdates(), KnownFaults(), replicas, checks:
+        for source in KeptSums(), FiniteValues(), KnownFaults(), replicas, checks:
             monitor.add(source)
         replicas.connect(self._size)
         store = self._recorder if rank == ORDINARY else self._server.client

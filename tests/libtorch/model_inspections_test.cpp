@@ -102,8 +102,9 @@ TEST_CASE("a search finds NaN in FP8, and holds one copy in float32 at a time") 
 }
 
 struct Rank {
-  Rank(int size, int own, int parts)
-      : job(size, {.enforces = true}, own), inspection(held, parts) {}
+  Rank(int size, int own, int parts) : job(size, {.enforces = true}, own), inspection(held, {}) {
+    for (HeldParameter& each : held) each.label = std::to_string(own % parts);
+  }
 
   at::Tensor values(std::size_t index) const { return held[index].parameter.variable_data(); }
 
@@ -126,7 +127,7 @@ struct Replicas {
     health::ByRank<ReplicaInspection::Report> reports;
     for (Rank& each : ranks) {
       sent.push_back(
-          each.inspection.report(each.job.monitor, step, each.held, {}, details.emplace_back()));
+          each.inspection.report(each.job.monitor, step, {each.held}, details.emplace_back()));
       reports[each.job.monitor.ranks().own] = &sent.back();
     }
     const auto fetch = [&](int rank) -> std::optional<std::string_view> {
@@ -138,7 +139,8 @@ struct Replicas {
         health::json_text(ranks[0].inspection.merge(ranks[0].job.monitor, reports, fetch)));
     health::Findings found;
     for (Rank& each : ranks) {
-      found = each.inspection.judge(each.job.monitor, step, merged, /*can_confirm=*/false);
+      found = each.inspection.judge(each.job.monitor, step, merged, /*can_confirm=*/false,
+                                    /*can_repair=*/true);
       each.job.monitor.take_all(ReplicaInspection::kName, found);
     }
     ++step;
@@ -161,12 +163,11 @@ TEST_CASE("a flipped bit is repaired from the replicas of the same part") {
   CHECK_FALSE(job.check());
   CHECK(job.fetches == 2);
   CHECK(job.ranks[0].job.host.codes() == Keys{"replica-mismatch"});
-  CHECK_FALSE(job.ranks[0].inspection.take_repair());
-  const auto repair = job.ranks[3].inspection.take_repair();
-  REQUIRE(repair);
-  CHECK(repair->donors == Ranks{1, 5});
-  CHECK(repair->wanted == std::map<int, Keys>{{3, {"b (2)"}}});
-  CHECK(repair->nonce == job.ranks[5].inspection.take_repair()->nonce);
+  const std::vector<RepairPlan> repairs = job.ranks[3].inspection.take_repairs();
+  REQUIRE(repairs.size() == 1);
+  CHECK(repairs[0].donors == Ranks{1, 5});
+  CHECK(repairs[0].wanted == std::map<int, Keys>{{3, {"b (2)"}}});
+  CHECK(repairs[0].nonce == job.ranks[5].inspection.take_repairs().at(0).nonce);
   const auto tensor = [&](int rank) {
     return job.ranks[rank].inspection.repairable(job.ranks[rank].held).at("b (2)").at("");
   };
@@ -194,7 +195,32 @@ TEST_CASE("what the program may have changed is reported, and not overwritten") 
   }
   CHECK_FALSE(job.check());
   CHECK(job.ranks[0].job.host.codes() == Keys{"replica-changed"});
-  CHECK_FALSE(odd.inspection.take_repair());
+  CHECK(odd.inspection.take_repairs().empty());
+}
+
+TEST_CASE("only damage to half of one replica needs a confirmation") {
+  Replicas job(5);
+  REQUIRE(job.check());
+  const int second = GENERATE(3, 4);
+  job.ranks[4].values(0)[0] = 9;
+  job.ranks[second].values(1)[0] = 9;
+  CHECK_FALSE(job.check());
+  const Outcome& outcome = job.ranks[0].inspection.last();
+  CHECK(outcome.repairs.at(0).second.size() == (second == 4 ? 1 : 2));
+  CHECK(outcome.is_broad == (second == 4));
+}
+
+TEST_CASE("a sketch tells rounding from damage") {
+  const auto dtype = GENERATE(at::kBFloat16, at::kHalf, at::kFloat, at::kDouble);
+  const std::int64_t size = GENERATE(1, 7, 1021, 300'000);
+  at::manual_seed(0);
+  const at::Tensor x = (0.02 * at::randn(size) + GENERATE(0, 1)).to(dtype);
+  const at::Tensor near = x + (0.01 * at::randn(size)).to(dtype);
+  const at::Tensor flipped = x.clone();
+  flipped[0].neg_();
+  const std::vector<Sketch> all = sketches(
+      {x, x.lerp(near, 1 - 1 / 0.9).lerp(near, 0.1), flipped, x * 1.05, x * NAN, x.to(at::kLong)});
+  for (std::size_t i = 1; i < all.size(); ++i) CHECK(is_rounding(all[i], all[0]) == (i == 1));
 }
 
 TEST_CASE("state that differs in two checks is no longer compared or copied") {

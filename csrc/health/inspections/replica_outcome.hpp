@@ -57,12 +57,17 @@ struct ReplicaOutcome {
   bool is_partial = false;  ///< whether some rank holds tensors that are compared with no replica
   /// Whether a damaged replica is to get several parameters, and at least half of those compared.
   bool is_broad = false;
+  bool is_in_pass = false;  ///< whether the parameters were read in a pass that an update follows
+  /// The names of the parameters that have changed, and have stayed equal on no two ranks.
+  std::set<std::string> alone = {};
+  std::int64_t groups = 0;  ///< the number of different sets of ranks that were compared
+  std::int64_t ranks = 0;   ///< the number of ranks in those
 
   bool has(Difference::Kind kind) const {
     return std::ranges::contains(findings, kind, &Difference::kind);
   }
 };
 BYZCCL_JSON_FIELDS(ReplicaOutcome, findings, repairs, unequal, split, own_state, nonce, is_partial,
-                   is_broad)
+                   is_broad, is_in_pass, alone, groups, ranks)
 
 }  // namespace byzccl::health

@@ -27,7 +27,7 @@ from byzccl._monitor.findings import (
     WrongCollective,
 )
 from byzccl._monitor.monitor import Source, Step
-from byzccl._monitor.replicas.replica_comparison import ReplicaComparison
+from byzccl._monitor.sources.replica_comparison import ReplicaComparison
 from ranks import listen, run
 from views import top
 

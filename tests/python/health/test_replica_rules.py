@@ -15,8 +15,6 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl import _C
-from byzccl._monitor.replicas.replica_vote import Outcome, Report, Row, Vote
 from ranks import listen, on_ranks
 
 
@@ -58,22 +56,6 @@ def test_damage_is_healed_again_after_a_split_has_ended(rank):
     weight.data[0, 0] += rank == BAD
     train(ddp, 5, optimizer=optimizer)
     assert clean_and_damaged(robust) == (15, 1)
-
-
-@pytest.mark.parametrize(
-    ("damaged", "is_broad"),
-    [({4: "a"}, False), ({4: "ab"}, True), ({3: "a", 4: "b"}, False)],
-    ids=str,
-)
-def test_only_damage_to_half_of_one_replica_needs_a_confirmation(damaged, is_broad):
-    def row(key, is_damaged):
-        (sketch,) = _C.sketches([torch.tensor([1.0, 2, 3, 4 + is_damaged])])
-        return Row(key, 4, is_damaged, 0, sketch, {}, 0, 0)
-
-    rows = [{key: row(key, key in damaged.get(rank, "")) for key in "abcd"} for rank in range(5)]
-    Vote().judge({k: Report(each, 0, None) for k, each in enumerate(rows)}, (), out := Outcome())
-    assert out.repairs == [([0, 1, 2], [(rank, list(keys)) for rank, keys in damaged.items()])]
-    assert out.is_broad == is_broad
 
 
 @on_ranks(6, limit=150)
@@ -125,7 +107,7 @@ def test_a_rank_without_memory_for_its_checksums_misses_one_check(rank):
     said, (ddp, robust, optimizer, _) = listen(), started()
     with pytest.MonkeyPatch.context() as patch:
         if rank == 1:
-            patch.setattr("byzccl._monitor.replicas.replica_comparison.sketches", fail)
+            patch.setattr("byzccl._monitor.sources.replica_comparison.values_of", fail)
         train(ddp, 3, optimizer=optimizer)
     assert clean_and_damaged(robust) == (-1, 0) and ("out of memory" in str(said)) == (rank == 0)
     train(ddp, 2, optimizer=optimizer)

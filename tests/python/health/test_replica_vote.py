@@ -12,8 +12,7 @@ from torch import nn
 import byzccl
 from byzccl._base.machine import Machine
 from byzccl._base.may_differ import matches
-from byzccl._C import is_rounding, sketches
-from byzccl._monitor.verifier.observed_replicas import ObservedReplicas
+from byzccl._monitor.sources.observed_replicas import ObservedReplicas
 
 
 def noise(seed, size=100):
@@ -106,18 +105,6 @@ def test_rounding_is_said_once_and_hides_no_damage(caplog):
     assert ["within rounding" in each for each in caplog.messages] == [True]
     job.negate(0, 2)
     assert not job.is_clean() and "the replica of rank 2" in caplog.text
-
-
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.half, torch.float, torch.double])
-def test_a_sketch_tells_rounding_from_damage(dtype):
-    for size in (1, 7, 1021, 300_000):
-        for mean in (0, 1):
-            x = (0.02 * noise(0, size) + mean).to(dtype)
-            z, flipped = x + (0.01 * noise(1, size)).to(dtype), x.clone()
-            flipped[0] *= -1
-            rounded = x.lerp(z, 1 - 1 / 0.9).lerp(z, 0.1)
-            usual, *others = sketches([x, rounded, flipped, x * 1.05, x * torch.nan, x.long()])
-            assert [is_rounding(each, usual) for each in others] == [True] + [False] * 4
 
 
 @pytest.mark.parametrize("size", [2, 6])

@@ -69,7 +69,7 @@ PLACES = [
     "_monitor.monitor.Inspection.texts",
     "_monitor.sources.finite_values.FiniteValues.merge",
     "_monitor.verifier.unseen.Unseen.describe",
-    "_monitor.replicas.replica_comparison.sketches",
+    "_monitor.sources.replica_comparison.values_of",
 ]
 
 

@@ -166,6 +166,10 @@ class Inspection(Source):
     def applies(self, monitor: Monitor) -> bool:
         return True
 
+    def in_core(self, monitor: Monitor) -> _C.Inspection | None:
+        """Returns an inspection of C++, which then replaces report(), merge() and judge()."""
+        return None
+
     def before_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Runs before each call of an optimizer in a verified step."""
 

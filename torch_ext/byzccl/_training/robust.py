@@ -22,26 +22,21 @@ from byzccl._messages import say
 from byzccl._monitor.job import Job, Reductions
 from byzccl._monitor.monitor import Monitor
 from byzccl._monitor.saved import Saved, optional_count
+from byzccl._monitor.sources.confirmation import Confirmation
+from byzccl._monitor.sources.driver import Driver
 from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
-from byzccl._monitor.sources.lasting_gradients import LastingGradients
-from byzccl._monitor.sources.lost_updates import LostUpdates
+from byzccl._monitor.sources.meetings import Meetings
 from byzccl._monitor.sources.saves import Saves
-from byzccl._monitor.sources.update_ends import UpdateEnds
 from byzccl._monitor.sources.update_guard import UpdateGuard
-from byzccl._monitor.verifier.confirmation import Confirmation
-from byzccl._monitor.verifier.meetings import Meetings
 from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
 from byzccl._monitor.verifier.other_groups import OtherGroups
 from byzccl._monitor.verifier.saving import Saving
-from byzccl._monitor.verifier.stalls import Stalls
 from byzccl._monitor.verifier.verified import Verified
 from byzccl._monitor.verifier.watched import WatchedChecks
-from byzccl._monitor.watch.ceiling_breaches import CeilingBreaches
 from byzccl._monitor.watch.rank_watch import Watch
 from byzccl._monitor.watch.rule_traits import tolerated
 from byzccl._monitor.watch.suspicion import RankRecord
-from byzccl._monitor.watch.wrong_sums import WrongSums
 from byzccl._rules.report import Report, read
 from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._torch.autograd import is_in_backward
@@ -97,22 +92,16 @@ class Robust(Saving):
         """Whether only some of the ranks hold some parameters, as under expert parallelism."""
         self._probes: Probes | None = None
         self._verification: WatchedChecks | None = None
-        self._lasting = LastingGradients(step.enforce)
+        self._non_finite: list[_C.NonFiniteGradients] = []
 
     def _begin_job(self, reductions: Reductions, voters: Voters) -> None:
         """Starts the monitor, with the default watch and the sources that need no option."""
         self._job = Job(self, reductions, voters)
         self._watch = Watch(self, reductions, voters, on_exceed="warn")
-        values, exclusions = FiniteValues(), self._job.exclusions
-        # The thread that follows the replays of a CUDA graph must not wait for the device.
-        self._stalls = Stalls(values, may_wait=lambda: not exclusions.are_fixed)
-        self._stalls.has_non_finite = self._lasting.are_sought
-        ends = UpdateEnds(self._job.optimizers, self._job.next_step, self._lasting.after_update)
-        self._lost_updates = LostUpdates(ends, self._lasting.are_sought)
-        for source in WrongSums(), values, self._lost_updates, self._stalls, KnownFaults():
+        values = FiniteValues()
+        self._driver = Driver(self._job, values, self._non_finite, self.enforce)
+        for source in values, self._driver, KnownFaults():
             self._job.monitor.add(source)
-        self._job.monitor.add(self._lasting)
-        self._job.monitor.add(CeilingBreaches())
         job = weakref.proxy(self._job)
         self._meetings = Meetings(lambda: job.voters.lost_ranks())
         self._job.monitor.add(Confirmation(self._job, self._meetings))
@@ -311,15 +300,15 @@ class Robust(Saving):
                     self.enforce,
                     has_monitor=True,
                     is_replayed=lambda: exclusions.are_fixed,
-                    lasting=self._lasting.ids,
+                    lasting=self._driver.lasting,
                 )
                 self._job.monitor.add(guard)
-                self._lost_updates.own_run = guard.run
+                self._driver.own_run = guard.run
             if settings.on_fault == "raise_if_damaged":
                 self._job.monitor.add(RepeatedFailures())
             if settings.verify_every:
                 self._verification = WatchedChecks(self._job)
-                self._stalls.check_now = self._verification.follow_suspect
+                self._driver.follow_suspect = self._verification.follow_suspect
                 self._meetings.pause = self._verification.core.pause
                 self._model_check.checks = self._verification
                 self._job.monitor.add(self._verification)

@@ -19,8 +19,8 @@ from byzccl._collectives.communicator import Communicator
 from byzccl._collectives.voters import ranks
 from byzccl._monitor import coverage
 from byzccl._monitor.replicas.replica_checks import Replicas
-from byzccl._monitor.replicas.replica_guard import ReplicaGuard
 from byzccl._monitor.saved import Saved
+from byzccl._monitor.sources.replica_guard import ReplicaGuard
 from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._torch import ddp as torch_ddp
 from byzccl._training import checkpoints, robust_state
@@ -136,7 +136,7 @@ class Robust(_robust.Robust):
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
         self._begin_job(self._hook, voters)
-        self._lasting.cores.append(self._hook.non_finite_gradients)
+        self._non_finite.append(self._hook.non_finite_gradients)
         self._job.read_error = self._hook.error
         self._root, self._guard = described.weak.root, ReplicaGuard(described.weak, communicator)
         self._job.describe(described.weak)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from itertools import groupby
 from typing import Any
 
@@ -14,10 +14,9 @@ from byzccl._collectives.communicator import Communicator
 from byzccl._monitor.findings import Finding, Notice, Passed, WrongCollective
 from byzccl._monitor.model import WeakModel
 from byzccl._monitor.monitor import Inspection, Monitor, Step
-from byzccl._monitor.replicas.replica_comparison import Held
-from byzccl._monitor.replicas.replica_guard import ReplicaGuard
-from byzccl._monitor.replicas.replica_vote import Outcome
 from byzccl._monitor.sources.kept_sums import tell_observers
+from byzccl._monitor.sources.replica_comparison import Held
+from byzccl._monitor.sources.replica_guard import ReplicaGuard
 from byzccl._monitor.watch.rule_traits import alters_only_outliers
 from byzccl.fsdp._experts import ExpertSelections
 
@@ -199,11 +198,10 @@ class GroupReplicas(ReplicaGuard):
             for name, x in super()._held(monitor).items()
         }
 
-    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
+    def _own_repair(self, plans: list[_C.RepairPlan]) -> _C.RepairPlan | None:
         places = self._places
-        repairs = [
-            ([places[rank] for rank in donors], [(places[rank], keys) for rank, keys in wanted])
-            for donors, wanted in out.repairs
-            if donors[0] in places
-        ]
-        super()._learn(monitor, step, replace(out, repairs=repairs))
+        own = [each for each in plans if each.donors[0] in places]
+        for each in own:
+            each.donors = [places[rank] for rank in each.donors]
+            each.wanted = {places[rank]: keys for rank, keys in each.wanted.items()}
+        return super()._own_repair(own)

@@ -16,7 +16,7 @@ from byzccl._collectives import capture
 from byzccl._messages import say
 from byzccl._monitor import coverage
 from byzccl._monitor.model import WeakModel
-from byzccl._monitor.replicas.replica_guard import ReplicaGuard
+from byzccl._monitor.sources.replica_guard import ReplicaGuard
 from byzccl._rules.rule import RuleLike
 from byzccl._torch import fsdp
 from byzccl._torch.autograd import is_in_backward
@@ -45,7 +45,7 @@ class _Steps:
         self._replicas = [mesh.replicas for mesh in meshes if mesh.replicas is not None]
         self._isolations = [mesh.isolation for mesh in meshes]
         self._narrowings = [mesh.narrowing for mesh in meshes if mesh.narrowing is not None]
-        robust._lasting.cores += [each.core for each in self._isolations]
+        robust._non_finite += [each.core for each in self._isolations]
         self._selections = robust._selections
         self._passes = self._selections.passes
         self._coverage = coverage.Coverage([model])

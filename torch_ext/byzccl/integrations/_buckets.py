@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from byzccl import fsdp
 from byzccl._monitor.model import WeakModel
-from byzccl._monitor.replicas.replica_guard import ReplicaGuard
+from byzccl._monitor.sources.replica_guard import ReplicaGuard
 from byzccl._torch.autograd import is_in_backward
 from byzccl._training import running_statistics
 from byzccl.fsdp._expert_checks import GroupReplicas

@@ -125,6 +125,7 @@ void bind_health_functions(py::module_& m);
 void bind_health_monitor(py::module_& m);
 void bind_health_suspects(py::module_& m);
 void bind_health_inspections(py::module_& m);
+void bind_health_replicas(py::module_& m);
 void bind_health_checks(py::module_& m);
 void bind_health_loop(py::module_& m);
 void bind_health_views(py::module_& m);

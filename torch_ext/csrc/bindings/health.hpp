@@ -10,9 +10,11 @@
 #include <deque>
 #include <string>
 #include <type_traits>
+#include <unordered_map>
 #include <vector>
 
 #include "csrc/health/findings.hpp"
+#include "csrc/health/inspections/inspection.hpp"
 #include "csrc/health/json.hpp"
 #include "csrc/health/ranks.hpp"
 #include "csrc/health/step.hpp"
@@ -61,6 +63,24 @@ health::Diagnoses diagnoses_of(const py::object& by_rank);
 health::OnFault on_fault_of(py::handle name);
 /// Converts a byzccl._base.ranks.Ranks. Its functions take the GIL.
 health::Ranks ranks_of(py::handle ranks);
+
+/// Converts the reports by rank. It converts an object that ranks share only once.
+template <class Report>
+class ConvertedReports {
+ public:
+  explicit ConvertedReports(const py::dict& reports) {
+    for (const auto& [rank, report] : reports) {
+      const auto [place, is_new] = distinct_.try_emplace(report.ptr());
+      if (is_new) place->second = as<Report>(report);
+      by_rank.emplace_hint(by_rank.end(), py::cast<int>(rank), &place->second);
+    }
+  }
+
+  health::ByRank<Report> by_rank;
+
+ private:
+  std::unordered_map<const PyObject*, Report> distinct_;
+};
 
 /// The reports of a step. Of a byzccl.Report, it copies the fields that the sources read.
 class CoreReports {

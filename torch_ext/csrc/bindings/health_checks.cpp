@@ -6,20 +6,18 @@
 
 #include <chrono>
 #include <memory>
-#include <set>
 #include <string>
 #include <unordered_map>
 #include <utility>
 #include <vector>
 
-#include "csrc/health/inspections/replica_findings.hpp"
+#include "csrc/health/inspections/confirmation.hpp"
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/bindings/fetch.hpp"
 #include "torch_ext/csrc/bindings/health.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/replicas/model_check.hpp"
 #include "torch_ext/csrc/replicas/periodic_checks.hpp"
-#include "torch_ext/csrc/replicas/vote.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
 
 namespace byzccl::torch {
@@ -60,6 +58,8 @@ std::string explain_to_python(const std::exception& error) {
 
 /// Converts a byzccl._monitor.monitor.Inspection.
 health::Inspection inspection_of(const py::object& monitor, const py::object& each) {
+  if (const py::object own = each.attr("in_core")(monitor); !own.is_none())
+    return own.cast<health::Inspection>();
   health::Inspection made{each.attr("name").cast<std::string>()};
   made.report = [=](Step step) {
     auto [report, details] =
@@ -99,6 +99,7 @@ health::Inspection inspection_of(const py::object& monitor, const py::object& ea
 /// The texts are for a caller that gathers them in its own way.
 void bind_inspections(py::module_& m) {
   using Texts = std::pair<std::string, std::string>;
+  const py::class_<health::Inspection> inspection(m, "Inspection");
   py::class_<Inspections>(m, "Inspections")
       .def(py::init([](const py::object& monitor, const std::vector<py::object>& inspections) {
              // The function keeps the monitor alive.
@@ -135,87 +136,6 @@ void bind_inspections(py::module_& m) {
           "step"_a, "merged"_a)
       .def("confirm", [](const Inspections& self) { self.confirm(); })
       .def("before_close", &Inspections::before_close);
-}
-
-/// Converts a byzccl._monitor.replicas.replica_vote.Outcome, without the parts for the next vote.
-health::ReplicaOutcome outcome_of(py::handle out) {
-  using Repairs = decltype(health::ReplicaOutcome::repairs);
-  return {.findings = as<std::vector<health::Difference>>(out.attr("findings")),
-          .repairs = out.attr("repairs").cast<Repairs>(),
-          .unequal = out.attr("unequal").cast<health::Unequal>(),
-          .nonce = out.attr("nonce").cast<std::string>(),
-          .is_partial = out.attr("is_partial").cast<bool>(),
-          .is_broad = out.attr("is_broad").cast<bool>()};
-}
-
-/// Converts a byzccl._monitor.replicas.replica_vote.Report.
-replicas::Replica read_replica(py::handle report) {
-  using Count = std::optional<std::int64_t>;
-  replicas::Replica replica{.position = report.attr("position").cast<std::int64_t>(),
-                            .agreements = report.attr("agreements").cast<Count>(),
-                            .copies = report.attr("copies").cast<replicas::Ranks>(),
-                            .ruined = report.attr("ruined").cast<std::string>()};
-  for (const auto& [key, row] : py::dict(report.attr("rows"))) {
-    replica.rows.push_back(
-        {key.cast<std::string>(), row.attr("name").cast<std::string>(),
-         row.attr("checksum").cast<std::int64_t>(), row.attr("sketch").cast<replicas::Sketch>(),
-         row.attr("state").cast<std::map<std::string, std::int64_t>>(),
-         row.attr("writes").cast<Count>(), row.attr("origin").cast<std::int64_t>(),
-         row.attr("is_master").cast<bool>()});
-  }
-  return replica;
-}
-
-void bind_vote(py::module_& m) {
-  using replicas::ReplicaVote;
-  py::class_<ReplicaVote>(m, "ReplicaVote")
-      .def(py::init<>())
-      .def("remember", &ReplicaVote::remember, py::arg("unequal"), py::arg("split"))
-      .def(
-          "judge",
-          [](const ReplicaVote& vote, const py::dict& reports, const std::set<int>& faulty,
-             const replicas::Unequal& unequal) {
-            std::map<int, replicas::Replica> by_rank;
-            for (const auto& [rank, report] : reports)
-              by_rank[rank.cast<int>()] = read_replica(report);
-            replicas::Outcome out{.unequal = unequal};
-            vote.judge(by_rank, faulty, out);
-            const py::object findings = python_of(Json(out.findings));
-            return py::make_tuple(findings, out.repairs, out.unequal, out.split, out.own_state,
-                                  out.is_broad);
-          },
-          py::arg("reports"), py::arg("faulty"), py::arg("unequal"));
-}
-
-void bind_replica_findings(py::module_& m) {
-  using health::ReplicaFindings;
-  py::class_<Confirmation>(m, "Confirmation")
-      .def(
-          "defer",
-          [](Confirmation& self, Step step, py::handle outcome, bool can_confirm) {
-            return self.defer(step, outcome_of(outcome), can_confirm);
-          },
-          "step"_a, "outcome"_a, "can_confirm"_a)
-      .def(
-          "prefers",
-          [](Confirmation& self, py::handle later) { return self.prefers(outcome_of(later)); },
-          "later"_a)
-      .def("after_load", &Confirmation::after_load)
-      .def_property_readonly("is_waiting", &Confirmation::is_waiting)
-      .def_property_readonly("step", &Confirmation::step)
-      .def("is_overdue", &Confirmation::is_overdue, "step"_a)
-      .def("wait_from", &Confirmation::wait_from, "step"_a);
-  py::class_<ReplicaFindings>(m, "ReplicaFindings")
-      .def(py::init<>())
-      .def_property_readonly("confirmation", py::overload_cast<>(&ReplicaFindings::confirmation))
-      .def(
-          "accept",
-          [](ReplicaFindings& self, const health::Monitor& monitor, Step step, py::handle outcome,
-             bool can_repair, bool is_final) {
-            return self.accept(monitor, {step, can_repair, is_final}, outcome_of(outcome));
-          },
-          "monitor"_a, "step"_a, "outcome"_a, "can_repair"_a, "is_final"_a)
-      .def("damaged_replicas", &ReplicaFindings::damaged_replicas);
 }
 
 /// `checks` is a byzccl._monitor.verifier.checks.Checks.
@@ -308,7 +228,7 @@ void within(const py::object& context, const ModelCheck::Work& work) {
   leave();
 }
 
-/// `meetings` is a byzccl._monitor.verifier.meetings.Meetings. Python's sleep runs signal handlers.
+/// `meetings` is a byzccl._monitor.sources.meetings.Meetings. Python's sleep runs signal handlers.
 Meetings::Member member_of(py::handle monitor, py::handle meetings) {
   return {core_of(monitor), as<std::vector<int>>(meetings.attr("lost")()), [](Clock::duration x) {
             class_of("time", "sleep")(std::chrono::duration<double>(x).count());
@@ -396,8 +316,6 @@ void bind_meetings(py::module_& m) {
 }  // namespace
 
 void bind_health_checks(py::module_& m) {
-  bind_vote(m);
-  bind_replica_findings(m);
   bind_inspections(m);
   bind_periodic_checks(m);
   bind_meetings(m);

@@ -15,10 +15,10 @@
 
 #include "csrc/health/inspections/earlier_runs.hpp"
 #include "csrc/health/inspections/gradient_notices.hpp"
-#include "csrc/health/inspections/lost_updates.hpp"
 #include "csrc/health/inspections/stalls.hpp"
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/bindings/health.hpp"
+#include "torch_ext/csrc/replicas/driver.hpp"
 #include "torch_ext/csrc/replicas/finite_values.hpp"
 #include "torch_ext/csrc/replicas/verifier_findings.hpp"
 
@@ -30,24 +30,6 @@ using health::Finding;
 using health::Json;
 using health::Monitor;
 using py::literals::operator""_a;
-
-/// Converts the reports by rank. It converts an object that ranks share only once.
-template <class Report>
-class ConvertedReports {
- public:
-  explicit ConvertedReports(const py::dict& reports) {
-    for (const auto& [rank, report] : reports) {
-      const auto [place, is_new] = distinct_.try_emplace(report.ptr());
-      if (is_new) place->second = as<Report>(report);
-      by_rank.emplace_hint(by_rank.end(), py::cast<int>(rank), &place->second);
-    }
-  }
-
-  health::ByRank<Report> by_rank;
-
- private:
-  std::unordered_map<const PyObject*, Report> distinct_;
-};
 
 /// Returns a function that borrows `callable` for one call of a binding, or null for None.
 template <class Result, class... Arguments>
@@ -124,62 +106,21 @@ void bind_finite_values(py::module_& m) {
       .def("after_load", &FiniteValues::after_load);
 }
 
-void bind_lost_updates(py::module_& m) {
-  using health::LostUpdates;
-  py::class_<LostUpdates> lost(m, "LostUpdates");
-  lost.def(py::init<>())
-      .def("note_end", &LostUpdates::note_end, "next_step"_a, "was_skipped"_a)
-      .def(
-          "after_step",
-          [](LostUpdates& self, const Monitor& monitor, std::int64_t step,
-             const py::object& reports, std::int64_t own_run, bool is_non_finite,
-             const py::object& reductions_per_update) {
-            CoreReports core(reports);
-            return self.after_step(
-                monitor, {step, std::move(core.all)},
-                {own_run, is_non_finite, borrowed<std::int64_t>(reductions_per_update)});
-          },
-          "monitor"_a, "step"_a, "reports"_a, "own_run"_a, "is_non_finite"_a,
-          "reductions_per_update"_a)
-      .def("was_non_finite", &LostUpdates::was_non_finite)
-      .def("after_load", &LostUpdates::after_load)
-      .def("report", [](const LostUpdates& self) { return Json(self.report()); })
-      .def_static(
-          "merge",
-          [](const py::dict& all) {
-            return Json(LostUpdates::merge(ConvertedReports<LostUpdates::Loss>(all).by_rank));
-          },
-          "reports"_a)
-      .def(
-          "judge",
-          [](LostUpdates& self, std::int64_t step, const Json& merged) {
-            return self.judge(step, merged.get<LostUpdates::Loss>());
-          },
-          "step"_a, "merged"_a);
-  m.attr("LONG_RUN") = LostUpdates::kLongRun;
-  m.attr("LONG_START") = LostUpdates::kLongStart;
-  m.attr("MOST_LOST") = LostUpdates::kMostLost;
-}
-
 void bind_stalls(py::module_& m) {
   using health::Stalls;
   py::class_<Stalls> stalls(m, "Stalls");
   stalls.def(py::init<>())
       .def(
           "after_step",
-          [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& reports,
-             const py::object& search, const py::object& has_non_finite,
-             const py::object& check_now, const py::object& is_stalled_alone,
-             const py::object& have_all_looked) {
-            CoreReports core(reports);
-            const Stalls::Loop loop{borrowed<std::optional<Damage>>(search),
-                                    borrowed<bool>(has_non_finite), borrowed<bool>(check_now),
-                                    borrowed<bool>(is_stalled_alone),
-                                    borrowed<bool, const std::string&>(have_all_looked)};
-            return self.after_step(monitor, {step, std::move(core.all)}, loop);
+          [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& search,
+             const py::object& is_stalled_alone, const py::object& have_all_looked) {
+            return self.after_step(
+                monitor, {step, {}},
+                {.search = borrowed<std::optional<Damage>>(search),
+                 .is_stalled_alone = borrowed<bool>(is_stalled_alone),
+                 .have_all_looked = borrowed<bool, const std::string&>(have_all_looked)});
           },
-          "monitor"_a, "step"_a, "reports"_a, "search"_a, "has_non_finite"_a, "check_now"_a,
-          "is_stalled_alone"_a, "have_all_looked"_a)
+          "monitor"_a, "step"_a, "search"_a, "is_stalled_alone"_a, "have_all_looked"_a)
       .def(
           "look_now",
           [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& search,
@@ -193,27 +134,14 @@ void bind_stalls(py::module_& m) {
 }
 
 void bind_earlier_runs(py::module_& m) {
-  using health::KnownFaults;
   using health::RepeatedFailures;
-  py::class_<KnownFaults>(m, "KnownFaults")
-      .def_static(
-          "report", [](const Monitor& monitor) { return Json(KnownFaults::report(monitor)); },
-          "monitor"_a)
-      .def_static(
-          "merge",
-          [](const Monitor& monitor, const py::dict& reports, const py::object& machines) {
-            const ConvertedReports<KnownFaults::Report> all(reports);
-            return Json(KnownFaults::merge(monitor, all.by_rank, [&] {
-              return as<std::vector<health::Machine>>(py::list(machines));
-            }));
-          },
-          "monitor"_a, "reports"_a, "machines"_a)
-      .def_static(
-          "judge",
-          [](const Monitor& monitor, std::int64_t step, const Json& merged) {
-            return KnownFaults::judge(monitor, step, merged.get<KnownFaults::Merged>());
-          },
-          "monitor"_a, "step"_a, "merged"_a);
+  m.def(
+      "known_faults_inspection",
+      [](const Monitor& monitor, const py::object& machines) {
+        return replicas::known_faults_inspection(
+            monitor, [machines] { return as<std::vector<health::Machine>>(py::list(machines)); });
+      },
+      "monitor"_a, "machines"_a);
   py::class_<RepeatedFailures>(m, "RepeatedFailures")
       .def(py::init<>())
       .def(
@@ -271,7 +199,6 @@ void bind_verifier_findings(py::module_& m) {
 
 void bind_gradient_notices(py::module_& m) {
   using health::GuardNotices;
-  using health::LastingNotices;
   py::class_<GuardNotices>(m, "GuardNotices")
       .def(py::init<bool>(), "enforces"_a)
       .def(
@@ -283,25 +210,12 @@ void bind_gradient_notices(py::module_& m) {
           },
           "monitor"_a, "step"_a, "reports"_a, "non_finite"_a)
       .def("before_close", &GuardNotices::before_close, "monitor"_a, "non_finite"_a);
-  py::class_<LastingNotices>(m, "LastingNotices")
-      .def(py::init<bool>(), "enforces"_a)
-      .def("note", &LastingNotices::note, "parameters"_a, "isolates"_a)
-      .def(
-          "after_step",
-          [](LastingNotices& self, const Monitor& monitor, std::int64_t step,
-             const py::object& names_of) {
-            using Names = std::vector<std::string>;
-            return self.after_step(monitor, step,
-                                   borrowed<Names, const LastingNotices::Ids&>(names_of));
-          },
-          "monitor"_a, "step"_a, "names_of"_a);
 }
 
 }  // namespace
 
 void bind_health_inspections(py::module_& m) {
   bind_finite_values(m);
-  bind_lost_updates(m);
   bind_stalls(m);
   bind_earlier_runs(m);
   bind_verifier_findings(m);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Binds the sources that judge gradients (csrc/health/suspects/).
+// Binds the sources that judge each reduction: csrc/health/suspects/, and the Driver.
 
 #include <pybind11/chrono.h>
 
@@ -13,13 +13,12 @@
 #include <vector>
 
 #include "csrc/health/monitor.hpp"
-#include "csrc/health/suspects/ceiling_breaches.hpp"
 #include "csrc/health/suspects/log_fields.hpp"
 #include "csrc/health/suspects/outliers.hpp"
 #include "csrc/health/suspects/reasons.hpp"
 #include "csrc/health/suspects/rule_traits.hpp"
-#include "csrc/health/suspects/wrong_sums.hpp"
 #include "torch_ext/csrc/bindings/health.hpp"
+#include "torch_ext/csrc/replicas/driver.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
 
 namespace byzccl::torch {
@@ -299,6 +298,59 @@ void bind_outliers(py::module_& m) {
       .def("repeat_entries", &Outliers::repeat_entries, py::arg("since"));
 }
 
+/// `source` is the byzccl._monitor.sources.driver.Driver that owns `driver`.
+void after_reduction(replicas::Driver& driver, py::handle source, py::handle monitor,
+                     py::handle step, std::int64_t own_run, bool is_non_finite,
+                     bool has_shown_overflow) {
+  using Ids = health::LastingNotices::Ids;
+  const auto passes = [=] {
+    return monitor.attr("optimizers").attr("reductions_per_update")().cast<std::int64_t>();
+  };
+  const auto search = [=] {
+    return source.attr("search")(monitor).cast<std::optional<health::Damage>>();
+  };
+  const replicas::Driver::Loop loop{
+      .updates = {own_run, is_non_finite, passes},
+      .stalls = {.search = search,
+                 .has_non_finite = [=] { return is_non_finite; },
+                 .check_now = [=] { return source.attr("checks_now")(monitor).cast<bool>(); }},
+      .names_of =
+          [=](const Ids& ids) {
+            return source.attr("names_of")(monitor, ids).cast<std::vector<std::string>>();
+          },
+      .has_shown_overflow = has_shown_overflow,
+      .note_wrong_sum =
+          [](const health::WrongResult& wrong) {
+            class_of("byzccl._monitor.sources.kept_sums", "tell_observers")(health::Finding(wrong));
+          }};
+  driver.after_reduction(monitor.attr("core").cast<Monitor&>(), PythonStep(step).step, loop);
+}
+
+void bind_driver(py::module_& m) {
+  using py::literals::operator""_a;
+  using replicas::Driver;
+  py::class_<Driver>(m, "Driver")
+      .def(py::init<bool>(), "enforces"_a)
+      .def("after_reduction", &after_reduction, "source"_a, "monitor"_a, "step"_a, "own_run"_a,
+           "is_non_finite"_a, "has_shown_overflow"_a)
+      .def("after_update", &Driver::after_update, "next_step"_a, "was_skipped"_a)
+      .def("note_lasting", &Driver::note_lasting, "parameters"_a, "isolates"_a)
+      .def("was_non_finite", &Driver::was_non_finite)
+      .def("inspection", &Driver::inspection)
+      .def("metrics", [](const Driver& self) { return health::Json(self.metrics()); })
+      .def("counters", [](const Driver& self) { return health::Json(self.counters()); })
+      .def(
+          "resume",
+          [](Driver& self, const std::map<std::string, std::int64_t>& counters) {
+            self.resume({counters.begin(), counters.end()});
+          },
+          "counters"_a)
+      .def("after_load", &Driver::after_load);
+  m.attr("LONG_RUN") = health::LostUpdates::kLongRun;
+  m.attr("LONG_START") = health::LostUpdates::kLongStart;
+  m.attr("MOST_LOST") = health::LostUpdates::kMostLost;
+}
+
 }  // namespace
 
 void bind_health_suspects(py::module_& m) {
@@ -306,35 +358,7 @@ void bind_health_suspects(py::module_& m) {
   bind_rule_traits(m);
   bind_suspicion(m);
   bind_outliers(m);
-
-  using health::WrongSums;
-  py::class_<WrongSums>(m, "WrongSums")
-      .def(py::init())
-      .def(
-          "after_step",
-          [](WrongSums& self, const Monitor& monitor, const py::handle& step) {
-            return self.after_step(monitor, PythonStep(step).step);
-          },
-          py::arg("monitor"), py::arg("step"))
-      .def("metrics", [](const WrongSums& self) { return health::Json(self.metrics()); })
-      .def("counters", [](const WrongSums& self) { return health::Json(self.counters()); })
-      .def(
-          "resume",
-          [](WrongSums& self, const std::map<std::string, std::int64_t>& counters) {
-            self.resume({counters.begin(), counters.end()});
-          },
-          py::arg("counters"));
-
-  using health::CeilingBreaches;
-  py::class_<CeilingBreaches>(m, "CeilingBreaches")
-      .def(py::init<>())
-      .def(
-          "after_step",
-          [](CeilingBreaches& self, const py::handle& step) {
-            return self.after_step(PythonStep(step).step);
-          },
-          py::arg("step"))
-      .def("resume", &CeilingBreaches::resume);
+  bind_driver(m);
 }
 
 }  // namespace byzccl::torch

@@ -369,6 +369,7 @@ void bind_module(py::module_& m) {
   bind_health_monitor(m);
   bind_health_suspects(m);
   bind_health_inspections(m);
+  bind_health_replicas(m);
   bind_health_checks(m);
   bind_health_loop(m);
   bind_health_views(m);

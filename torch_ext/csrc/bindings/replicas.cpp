@@ -14,7 +14,6 @@
 #include "torch_ext/csrc/elastic/newcomers.hpp"
 #include "torch_ext/csrc/replicas/master_weights.hpp"
 #include "torch_ext/csrc/replicas/measurements.hpp"
-#include "torch_ext/csrc/replicas/ruined_buffers.hpp"
 #include "torch_ext/csrc/replicas/running_statistics.hpp"
 
 namespace byzccl::torch {
@@ -124,14 +123,9 @@ void bind_drift(py::module_& m) {
 
 void bind_measurements(py::module_& m) {
   m.def("sketches", &replicas::sketches, py::arg("tensors"), NoGil());
-  m.def("is_rounding", &replicas::is_rounding, py::arg("own"), py::arg("usual"));
   m.def("find_master_weights", &replicas::find_master_weights, py::arg("stepped"),
         py::arg("parameters"), py::arg("are_alike"));
   m.def("find_alike", &replicas::find_alike, py::arg("stepped"), py::arg("parameters"), NoGil());
-  py::class_<replicas::BufferScales>(m, "BufferScales")
-      .def(py::init<>())
-      .def("inspect", &replicas::BufferScales::inspect, py::arg("buffers"), NoGil())
-      .def("accept", &replicas::BufferScales::accept);
 }
 
 void bind_running_statistics(py::module_& m) {

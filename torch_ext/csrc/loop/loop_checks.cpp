@@ -40,27 +40,6 @@ std::string remedy_for(const std::string& kind) {
              : "Pass custom operators that are pure to byzccl::torch::declare_pure()";
 }
 
-health::Inspection lost_updates_inspection(health::LostUpdates& lost) {
-  using health::LostUpdates;
-  return health::typed_inspection<LostUpdates::Loss, LostUpdates::Loss>(
-      LostUpdates::kName, [&lost](std::int64_t, std::string&) { return lost.report(); },
-      [](const auto& reports, const FetchDetails&) { return LostUpdates::merge(reports); },
-      [&lost](std::int64_t step, const auto& merged) { return lost.judge(step, merged); });
-}
-
-health::Inspection known_faults_inspection(const health::Monitor& monitor) {
-  using health::KnownFaults;
-  return health::typed_inspection<KnownFaults::Report, KnownFaults::Merged>(
-      KnownFaults::kName,
-      [&monitor](std::int64_t, std::string&) { return KnownFaults::report(monitor); },
-      [&monitor](const auto& reports, const FetchDetails&) {
-        return KnownFaults::merge(monitor, reports);
-      },
-      [&monitor](std::int64_t step, const auto& merged) {
-        return KnownFaults::judge(monitor, step, merged);
-      });
-}
-
 }  // namespace
 
 LoopChecks::Pause::Pause(LoopChecks& checks) : checks_(checks) {
@@ -72,20 +51,20 @@ LoopChecks::Pause::~Pause() {
 }
 
 LoopChecks::LoopChecks(health::Monitor& monitor, const LoopJob& job,
-                       const Communicator& communicator, LoopModel& model,
-                       health::LostUpdates& lost_updates, std::function<bool()> can_exclude,
+                       const Communicator& communicator, LoopModel& model, replicas::Driver& driver,
+                       std::function<bool()> can_exclude,
                        std::function<void(const WrongCollective&)> note_wrong)
     : monitor_(monitor),
       communicator_(communicator),
       model_(model),
-      lost_updates_(lost_updates),
+      driver_(driver),
       can_exclude_(std::move(can_exclude)),
       note_wrong_(std::move(note_wrong)),
       repair_store_(job.store("repair")),
       meeting_store_(job.timed_store("meeting", kMeetingStoreTimeout)),
       meetings_(meeting_store_.get(),
                 [this](const std::string& key) { return meeting_store_->increment(key); }),
-      replicas_(model.held(), communicator.options().parts) {
+      replicas_(model.held(), {}) {
   if (!job.verify()) return;
   VerifierOptions options = *job.verify();
   options.is_default = job.settings().verifies_by_default;
@@ -122,28 +101,30 @@ health::Inspection LoopChecks::replicas_inspection() {
   auto made = health::typed_inspection<replicas::ReplicaInspection::Report, Merged>(
       health::kReplicas,
       [this](std::int64_t step, std::string& details) {
-        return replicas_.report(monitor_, step, model_.held(), model_.buffers(), details);
+        const replicas::ReplicaInspection::Model model{.parameters = model_.held(),
+                                                       .buffers = model_.buffers(),
+                                                       .has_others = !model_.buffers().empty(),
+                                                       .is_in_pass = true};
+        return replicas_.report(monitor_, step, model, details);
       },
       [this](const auto& reports, const FetchDetails& fetch) {
         return replicas_.merge(monitor_, reports, fetch);
       },
       [this](std::int64_t step, const Merged& merged) {
-        return is_final_ ? replicas_.accept(monitor_, step, merged, *is_final_)
-                         : replicas_.judge(monitor_, step, merged, model_.has_optimizer());
+        return replicas_.judge(monitor_, step, merged, model_.has_optimizer(), /*can_repair=*/true);
       });
   made.is_in_model_check = true;
   made.confirmation = &replicas_.confirmation();
   made.confirm = [this](const std::optional<std::string>& text) {
-    if (!text) return replicas_.confirm(monitor_, nullptr);
-    const auto later = health::from_text<Merged>(*text);
-    return replicas_.confirm(monitor_, &later);
+    return replicas_.confirm(monitor_, text.transform(health::from_text<Merged>),
+                             /*can_repair=*/true);
   };
   return made;
 }
 
 health::Inspections LoopChecks::inspections() {
-  std::vector all{values_inspection(), lost_updates_inspection(lost_updates_),
-                  known_faults_inspection(monitor_)};
+  std::vector all{values_inspection(), driver_.inspection(),
+                  replicas::known_faults_inspection(monitor_)};
   if (communicator_.size() > 1) all.push_back(replicas_inspection());
   return {monitor_, std::move(all), message_of, /*is_incomplete=*/model_.obstacle().has_value()};
 }
@@ -173,8 +154,8 @@ replicas::ModelCheck LoopChecks::model_check(std::int64_t step) {
       .repair = [this] { repair(); },
       .out_of_turn =
           [this](bool is_final, const Work& work) {
-            is_final_ = is_final;
-            const auto at_end = c10::make_scope_exit([this] { is_final_.reset(); });
+            replicas_.begin_out_of_turn(is_final);
+            const auto at_end = c10::make_scope_exit([this] { replicas_.end_out_of_turn(); });
             work();
           },
       .awaits_update = [this] { return model_.has_any(&OptimizerHandles::awaits_write_back); },
@@ -282,8 +263,11 @@ void LoopChecks::after_update() {
 }
 
 void LoopChecks::repair() {
-  std::optional<replicas::RepairPlan> wanted = replicas_.take_repair();
-  if (!wanted) return;
+  std::vector<replicas::RepairPlan> plans = replicas_.take_repairs();
+  const auto wanted = std::ranges::find_if(plans, [this](const replicas::RepairPlan& each) {
+    return (each.donors.at(0) - communicator_.rank()) % communicator_.options().parts == 0;
+  });
+  if (wanted == plans.end()) return;
   const Pause pause(*this);
   replicas::RepairedTensors tensors = replicas_.repairable(model_.held());
   tensors[wanted->also.emplace_back("the optimizers' common state")] = model_.common_state();

@@ -12,10 +12,10 @@
 #include <string>
 #include <vector>
 
-#include "csrc/health/inspections/lost_updates.hpp"
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/loop/loop_job.hpp"
 #include "torch_ext/csrc/loop/loop_model.hpp"
+#include "torch_ext/csrc/replicas/driver.hpp"
 #include "torch_ext/csrc/replicas/model_check.hpp"
 #include "torch_ext/csrc/replicas/periodic_checks.hpp"
 #include "torch_ext/csrc/replicas/replica_inspection.hpp"
@@ -42,7 +42,7 @@ class LoopChecks {
   /// @param can_exclude  whether the rule could leave out the gradient of one more faulty device
   /// @param note_wrong   gets each wrong collective
   LoopChecks(health::Monitor& monitor, const LoopJob& job, const Communicator& communicator,
-             LoopModel& model, health::LostUpdates& lost_updates, std::function<bool()> can_exclude,
+             LoopModel& model, replicas::Driver& driver, std::function<bool()> can_exclude,
              std::function<void(const WrongCollective&)> note_wrong);
 
   /// It is null without periodic checks.
@@ -100,7 +100,7 @@ class LoopChecks {
   health::Monitor& monitor_;
   const Communicator& communicator_;
   LoopModel& model_;
-  health::LostUpdates& lost_updates_;
+  replicas::Driver& driver_;
   const std::function<bool()> can_exclude_;
   const std::function<void(const WrongCollective&)> note_wrong_;
   const c10::intrusive_ptr<c10d::Store> repair_store_;
@@ -116,7 +116,6 @@ class LoopChecks {
   bool expects_optimizer_ = false;
   bool knows_origins_ = false;
   std::int64_t restarts_ = 0;
-  std::optional<bool> is_final_;  // It has a value in a comparison of check_model().
 };
 
 }  // namespace byzccl::torch

@@ -45,11 +45,12 @@ void add_state(std::map<std::string, at::Tensor>& all,
 }  // namespace
 
 LoopModel::LoopModel(const NamedTensors& parameters, const NamedTensors& buffers,
-                     const ModuleReducer& reducer, at::Tensor loss_scale)
+                     const ModuleReducer& reducer, at::Tensor loss_scale, int part)
     : parameters_(parameters),
       buffers_(buffers),
       reducer_(reducer),
-      loss_scale_(std::move(loss_scale)) {
+      loss_scale_(std::move(loss_scale)),
+      label_(concat("part ", part)) {
   for (const auto& [name, tensor] : parameters) own_.insert(tensor.unsafeGetTensorImpl());
   const std::lock_guard lock(wrapped_parameters().mutex);
   wrapped_parameters().all.insert(own_.begin(), own_.end());
@@ -94,20 +95,20 @@ replicas::HeldParameters LoopModel::held() {
   for (const auto& [name, tensor] : parameters_) {
     const void* const key = tensor.unsafeGetTensorImpl();
     if (tensor.defined() && places.try_emplace(key, all.size()).second)
-      all.push_back({name, tensor, compared.contains(key), compared.contains(key)});
+      all.push_back({name, tensor, compared.contains(key) ? label_ : "", compared.contains(key)});
   }
   const std::size_t of_module = all.size();
   for (KnownOptimizer& optimizer : optimizers_) {
     for (OptimizerHandles::Parameter& each : optimizer.handles.parameters()) {
       const void* const key = each.tensor.unsafeGetTensorImpl();
       if (is_unreduced(each.tensor) && places.try_emplace(key, all.size()).second)
-        all.push_back({name_in_optimizer(each.group, each.place), each.tensor, false, false});
+        all.push_back({name_in_optimizer(each.group, each.place), each.tensor, "", false});
       if (places.contains(key))
         add_state(all[places.at(key)].state, each.state);  // or another replica's
     }
   }
   // Only beside a larger parameter may a single number be a bound, which can be infinite.
-  const auto can_hold = [](const auto& x) { return x.is_compared && x.parameter.numel() > 1; };
+  const auto can_hold = [](const auto& x) { return !x.label.empty() && x.parameter.numel() > 1; };
   const auto found = std::ranges::find_if(all, can_hold);
   replicas::HeldParameter& holder = found == all.end() ? all.front() : *found;
   for (KnownOptimizer& optimizer : optimizers_) add_state(holder.state, optimizer.handles.common());
@@ -118,11 +119,12 @@ replicas::HeldParameters LoopModel::held() {
        replicas::find_master_weights(outside, replicated, are_alike(outside))) {
     replicas::HeldParameter& master = all[of_module + index];
     master.name = concat(index, " of the master weights");
-    master.is_compared = master.is_trained = master.is_master = true;
+    master.label = label_;
+    master.is_trained = master.is_master = true;
     const auto origin = origins_.find(master.parameter.unsafeGetTensorImpl());
     if (origin != origins_.end()) master.origin = origin->second;
   }
-  if (loss_scale_.defined()) all.push_back({"the loss scale", loss_scale_});
+  if (loss_scale_.defined()) all.push_back({"the loss scale", loss_scale_, label_});
   return all;
 }
 

@@ -24,8 +24,9 @@ class LoopModel {
  public:
   /// The arguments must outlive it.
   /// @param loss_scale  is compared and repaired like a parameter, unless it is undefined
+  /// @param part        Ranks with the same one are replicas.
   LoopModel(const NamedTensors& parameters, const NamedTensors& buffers,
-            const ModuleReducer& reducer, at::Tensor loss_scale);
+            const ModuleReducer& reducer, at::Tensor loss_scale, int part);
   ~LoopModel();
   LoopModel(const LoopModel&) = delete;
   LoopModel& operator=(const LoopModel&) = delete;
@@ -80,6 +81,7 @@ class LoopModel {
   const NamedTensors& buffers_;
   const ModuleReducer& reducer_;
   const at::Tensor loss_scale_;
+  const std::string label_;                                // as in HeldParameter
   std::unordered_set<const void*> own_;                    // the parameters at construction
   std::vector<KnownOptimizer> optimizers_;                 // in the order of their first steps
   std::int64_t calls_ = 0;                                 // of after_update()

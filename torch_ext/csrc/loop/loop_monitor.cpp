@@ -90,10 +90,13 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
       on_faulty_device_(options.on_faulty_device),
       on_suspect_(options.on_suspect),
       monitor_(*this, ranks_of_job()),
-      model_(replica.parameters, replica.buffers, replica.reducer, replica.precision.state()),
-      updates_(monitor_, replica.hook, replica.parameters, enforce_, !options.discards_non_finite),
+      model_(replica.parameters, replica.buffers, replica.reducer, replica.precision.state(),
+             replica.communicator.rank() % replica.communicator.options().parts),
+      driver_(enforce_),
+      updates_(monitor_, driver_, replica.hook, replica.parameters, enforce_,
+               !options.discards_non_finite),
       checks_(
-          monitor_, replica.job, replica.communicator, model_, updates_.lost_updates(),
+          monitor_, replica.job, replica.communicator, model_, driver_,
           [this] { return can_exclude(); },
           [this](const WrongCollective& wrong) { wrong_collectives_.push_back(wrong); }),
       outliers_(outliers_job(options.momentum),
@@ -203,16 +206,14 @@ void LoopMonitor::include(int row) {
 
 health::Metrics LoopMonitor::metrics() {
   health::Metrics all{{"non_finite_updates", static_cast<double>(updates_.non_finite())}};
-  for (const health::Metrics& each : {outliers_.metrics(), sums_.metrics(), checks_.metrics()}) {
+  for (const health::Metrics& each : {outliers_.metrics(), driver_.metrics(), checks_.metrics()}) {
     for (const auto& [name, value] : each) all[name] += value;
   }
   return all;
 }
 
 void LoopMonitor::resume(const health::Counters& counters, bool /*has_loaded*/) {
-  sums_.resume(counters);
-  ceiling_.resume();
-  stalls_.resume();
+  driver_.resume(counters);
   outliers_.forget_steps();
   model_.forget_optimizers();
   checks_.restart();
@@ -337,22 +338,19 @@ void LoopMonitor::take_step(std::int64_t number, const StepReport& reduction) {
     return details;
   });
   if (reduction.report.check.is_wrong()) note_wrong_sum(number, reduction.report);
-  monitor_.take_all(health::WrongSums::kName, sums_.after_step(monitor_, step));
-  // Only the last call of take_steps() tells between which checks a replay has run.
-  updates_.after_step(step, is_captured_ ? std::max<std::int64_t>(number - last_taken_, 0) : 0);
-  const health::Stalls::Loop loop{
-      .search = [this] { return is_captured_ || is_closed_ ? std::nullopt : checks_.search(); },
-      .has_non_finite = [this] { return updates_.has_non_finite(); },
-      .check_now =
-          [this] {
-            const bool can_check = checks_.are_running() && checks_.repairs();
-            if (can_check) checks_.follow_suspect();
-            return can_check;
-          }};
-  if (!is_captured_)
-    monitor_.take_all(health::Stalls::kName, stalls_.after_step(monitor_, step, loop));
-  monitor_.take_all(health::CeilingBreaches::kName, ceiling_.after_step(step),
-                    /*is_of_subgroup=*/true);
+  replicas::Driver::Loop loop = updates_.after_step(step);
+  if (is_captured_) {
+    // Only the last call of take_steps() tells between which checks a replay has run.
+    loop.updates.replays = std::max<std::int64_t>(number - last_taken_, 0);
+  } else {
+    loop.stalls.search = [this] { return is_closed_ ? std::nullopt : checks_.search(); };
+    loop.stalls.check_now = [this] {
+      const bool can_check = checks_.are_running() && checks_.repairs();
+      if (can_check) checks_.follow_suspect();
+      return can_check;
+    };
+  }
+  driver_.after_reduction(monitor_, step, loop);
 }
 
 void LoopMonitor::note_wrong_sum(std::int64_t step, const Report& report) {

@@ -19,11 +19,8 @@
 
 #include "csrc/health/inspections/earlier_runs.hpp"
 #include "csrc/health/inspections/saves.hpp"
-#include "csrc/health/inspections/stalls.hpp"
 #include "csrc/health/monitor.hpp"
-#include "csrc/health/suspects/ceiling_breaches.hpp"
 #include "csrc/health/suspects/outliers.hpp"
-#include "csrc/health/suspects/wrong_sums.hpp"
 #include "torch_ext/csrc/loop/loop_checks.hpp"
 #include "torch_ext/csrc/loop/loop_job.hpp"
 #include "torch_ext/csrc/loop/loop_model.hpp"
@@ -93,7 +90,7 @@ class LoopMonitor final : private health::Host {
   void include(int row) override;
   std::int64_t reductions_per_update() override { return updates_.reductions_per_update(); }
   health::Metrics metrics() override;
-  health::Counters counters() override { return sums_.counters(); }
+  health::Counters counters() override { return driver_.counters(); }
   void resume(const health::Counters& counters, bool has_loaded) override;
   void before_stop(std::int64_t step) override;
   health::Json log_header() override;
@@ -128,12 +125,10 @@ class LoopMonitor final : private health::Host {
   const std::function<void(const health::RankRecord&)> on_suspect_;
   health::Monitor monitor_;
   LoopModel model_;
+  replicas::Driver driver_;
   LoopUpdates updates_;
   LoopChecks checks_;
   health::Outliers outliers_;
-  health::WrongSums sums_;
-  health::CeilingBreaches ceiling_;
-  health::Stalls stalls_;
   health::Saves saves_;
   health::RepeatedFailures failures_;
   health::RepeatedFailures::Start start_;

@@ -18,23 +18,19 @@ std::uintptr_t id_of(const at::Tensor& parameter) {
 
 }  // namespace
 
-LoopUpdates::LoopUpdates(health::Monitor& monitor, ReducerHook& hook,
+LoopUpdates::LoopUpdates(health::Monitor& monitor, replicas::Driver& driver, ReducerHook& hook,
                          const NamedTensors& parameters, bool enforces, bool needs_guard)
     : monitor_(monitor),
+      driver_(driver),
       hook_(hook),
       parameters_(parameters),
       needs_guard_(needs_guard),
       guard_(enforces),
-      lasting_notices_(enforces),
       guard_notices_(enforces) {}
 
 std::optional<std::int64_t> LoopUpdates::count() const {
   const bool has_unseen_updates = !is_guarded_ && last_passes_ > 0;
   return has_unseen_updates ? std::nullopt : updates_;
-}
-
-bool LoopUpdates::has_non_finite() const {
-  return hook_.non_finite_gradients().mode() != NonFiniteGradients::Mode::kOff;
 }
 
 void LoopUpdates::before_step(std::int64_t step) {
@@ -43,21 +39,21 @@ void LoopUpdates::before_step(std::int64_t step) {
   if (!std::exchange(was_skipped_, false) && !was_applied) {
     // A loop that accumulates over several reductions has skipped an update only after as many.
     const bool was_skipped =
-        is_guarded_ && lost_updates_.was_non_finite() && open_passes_ >= last_passes_;
+        is_guarded_ && driver_.was_non_finite() && open_passes_ >= last_passes_;
     if (open_passes_ == 0 || (is_guarded_ && !was_skipped)) return;
     if (!is_guarded_) last_passes_ = open_passes_;
     open_passes_ = 0;
-    lost_updates_.note_end(step, was_skipped);
+    driver_.after_update(step, was_skipped);
   }
   NonFiniteGradients& gradients = hook_.non_finite_gradients();
   health::LastingNotices::Ids found;
   for (const at::Tensor& each : gradients.end_update(was_applied)) found.insert(id_of(each));
   if (found.empty()) return;
   lasting_.insert(found.begin(), found.end());
-  lasting_notices_.note(found, gradients.mode() == NonFiniteGradients::Mode::kIsolate);
+  driver_.note_lasting(found, gradients.mode() == NonFiniteGradients::Mode::kIsolate);
 }
 
-void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
+replicas::Driver::Loop LoopUpdates::after_step(const health::Step& step) {
   const Report& report = *step.reports.front();
   last_step_ = step.number;
   last_report_.failed = report.failed;
@@ -65,13 +61,6 @@ void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
   const bool is_non_finite = report.failed || report.check.finding == ResultFinding::kNotFinite;
   if (is_non_finite && !report.check.discarded && !non_finite_step_) non_finite_step_ = step.number;
 
-  const health::LostUpdates::Seen seen{guard_.lost_in_a_row(), has_non_finite(),
-                                       [this] { return last_passes_; }, replays};
-  monitor_.take_all(health::LostUpdates::kName, lost_updates_.after_step(monitor_, step, seen));
-  if (hook_.non_finite_gradients().take_shown_overflow()) {
-    monitor_.take_all(health::LastingNotices::kName,
-                      {health::Notice{"overflow-shown", step.number}});
-  }
   const auto names_of = [this](const health::LastingNotices::Ids& ids) {
     std::vector<std::string> names;
     for (const auto& [name, parameter] : parameters_) {
@@ -79,8 +68,12 @@ void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
     }
     return names;
   };
-  monitor_.take_all(health::LastingNotices::kName,
-                    lasting_notices_.after_step(monitor_, step.number, names_of));
+  NonFiniteGradients& gradients = hook_.non_finite_gradients();
+  const bool has_non_finite = gradients.mode() != NonFiniteGradients::Mode::kOff;
+  return {.updates = {guard_.lost_in_a_row(), has_non_finite, [this] { return last_passes_; }},
+          .stalls = {.search = nullptr, .has_non_finite = [=] { return has_non_finite; }},
+          .names_of = names_of,
+          .has_shown_overflow = gradients.take_shown_overflow()};
 }
 
 /// Only guarded parameters count, so step() ignores those that no optimizer holds.
@@ -128,7 +121,7 @@ void LoopUpdates::end_update(std::int64_t next_step, bool was_skipped) {
   was_skipped_ |= was_skipped;
   if (open_passes_ == 0) return;
   last_passes_ = std::exchange(open_passes_, 0);
-  lost_updates_.note_end(next_step, was_skipped);
+  driver_.after_update(next_step, was_skipped);
   if (updates_ && !was_skipped) ++*updates_;
 }
 
@@ -159,7 +152,7 @@ void LoopUpdates::resume(std::int64_t step, std::optional<std::int64_t> updates)
   open_passes_ = 0;
   if (!is_guarded_) last_passes_ = 0;
   guard_.after_load();
-  lost_updates_.after_load();
+  driver_.after_load();
 }
 
 void LoopUpdates::before_close() {

@@ -8,9 +8,9 @@
 #include <vector>
 
 #include "csrc/health/inspections/gradient_notices.hpp"
-#include "csrc/health/inspections/lost_updates.hpp"
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/replicas/driver.hpp"
 #include "torch_ext/csrc/tensor/guarded_updates.hpp"
 
 namespace byzccl::torch {
@@ -21,26 +21,23 @@ class LoopUpdates {
  public:
   /// The references must outlive it.
   /// @param needs_guard  whether a result that is not finite would reach an unguarded optimizer
-  LoopUpdates(health::Monitor& monitor, ReducerHook& hook, const NamedTensors& parameters,
-              bool enforces, bool needs_guard);
+  LoopUpdates(health::Monitor& monitor, replicas::Driver& driver, ReducerHook& hook,
+              const NamedTensors& parameters, bool enforces, bool needs_guard);
 
-  health::LostUpdates& lost_updates() { return lost_updates_; }
   /// The updates of the model so far, if they are known.
   std::optional<std::int64_t> count() const;
   /// The reductions of the last update, or 0.
   std::int64_t reductions_per_update() const { return last_passes_; }
   /// The updates with a gradient that was not finite, as far as the device has reported them.
   std::int64_t non_finite() const { return guard_.non_finite(); }
-  /// Whether results may have NaN although no reduction has failed.
-  bool has_non_finite() const;
 
   /// Call it before the backward pass of `step`, unless a CUDA graph captures that.
   void before_step(std::int64_t step);
   void note_reduction() { ++open_passes_; }
   /// From now on, a CUDA graph may begin reductions that note_reduction() does not see.
   void note_capture() { is_captured_ = true; }
-  /// @param replays  as in LostUpdates::Seen
-  void after_step(const health::Step& step, std::int64_t replays);
+  /// Takes each step once, and returns the loop's part in it, without its `stalls.search`.
+  replicas::Driver::Loop after_step(const health::Step& step);
   /// Replaces each gradient of these parameters that is not finite by zeros, if it enforces.
   /// @param is_repeated  whether a closure has been evaluated before in this update
   void guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step,
@@ -59,15 +56,14 @@ class LoopUpdates {
   void warn_if_unguarded();
 
   health::Monitor& monitor_;
+  replicas::Driver& driver_;
   ReducerHook& hook_;
   const NamedTensors& parameters_;
   bool needs_guard_;
   GuardedUpdates guard_;
   health::LastingNotices::Ids lasting_;
   health::LastingNotices::Ids trained_;  // guard() adds its parameters once lasting_ has any.
-  health::LastingNotices lasting_notices_;
   health::GuardNotices guard_notices_;
-  health::LostUpdates lost_updates_;
   std::optional<std::int64_t> updates_ = 0;
   std::int64_t first_step_ = 0;
   bool has_warned_of_unreadable_ = false;

@@ -36,6 +36,8 @@ struct Row {
   /// Whether only its shape says that it has replicas (master_weights.hpp). Without a majority, it
   /// counts as each rank's own.
   bool is_master = false;
+  std::int64_t gradient = 0;  ///< its checksum, if only that shows which ranks have stepped alike
+  bool is_learnt = false;  ///< whether its key comes from its values, so that no rank may share it
 };
 
 struct Replica {

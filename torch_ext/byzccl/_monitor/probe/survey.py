@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -17,8 +17,15 @@ from byzccl._monitor.probe.local_state import Constants
 from byzccl._monitor.probe.peers import Peers
 from byzccl._monitor.probe.trial import Model
 from byzccl._monitor.replicas.checksums import digests, values_of
-from byzccl._monitor.replicas.replica_vote import groups_of
 from byzccl._torch.compiler import has_compiled, has_compiled_part
+
+
+def _groups_of(values: Mapping[int, Hashable]) -> list[list[int]]:
+    """Returns the ranks with equal values, the largest group first."""
+    groups = defaultdict[Hashable, list[int]](list)
+    for rank, value in values.items():
+        groups[value].append(rank)
+    return sorted(groups.values(), key=len, reverse=True)
 
 
 class Layout(NamedTuple):
@@ -91,7 +98,7 @@ class Survey:
         ]
         for value_of, describe in checks:
             values = {rank: tuple(value_of(rank)) for rank in ranks}
-            if len(groups := groups_of(values)) <= 1:
+            if len(groups := _groups_of(values)) <= 1:
                 continue
             usual, other = (values[group[0]] for group in groups[:2])
             if 2 * len(groups[0]) <= len(ranks):
@@ -132,7 +139,7 @@ class Survey:
         for name in names:
             values = {rank: tuple(each.get(name, (None, 0))) for rank, each in buffers.items()}
             constants.add((ranks[0], name), values.values())
-            most, *others = groups_of(values)
+            most, *others = _groups_of(values)
             if others:
                 self.buffers.add(name)
             # A buffer of another size is a cache that has grown.

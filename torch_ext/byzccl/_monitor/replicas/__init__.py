@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""The comparison and the repair of replicas."""
+"""check_replicas(), the checksums of tensors, and the repair of replicas."""

@@ -12,8 +12,10 @@ from byzccl._base.interrupts import is_interrupt
 from byzccl._torch.tensors import local_part, without_torch_function
 
 
-def values_of(tensor: torch.Tensor) -> torch.Tensor | None:
+def values_of(tensor: torch.Tensor | None) -> torch.Tensor | None:
     """Returns a plain alias of the tensor's local values, or None if they cannot be read so."""
+    if tensor is None:
+        return None
     try:  # An inspection reads thousands of tensors, so this avoids context managers.
         if type(tensor) in (torch.Tensor, torch.nn.Parameter):
             return _if_dense(tensor.data)
@@ -47,5 +49,5 @@ def digests(tensors: Sequence[torch.Tensor | None]) -> list[int]:
 
 def checksums_of(tensors: Sequence[torch.Tensor | None]) -> list[int]:
     """Returns the digests() of the local values of any tensors, and 0 for an unreadable one."""
-    values = (None if each is None else values_of(each) for each in tensors)
+    values = map(values_of, tensors)
     return digests([None if each is None else in_memory_order(each) for each in values])

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 
 import torch
@@ -16,8 +16,6 @@ from byzccl._messages import library_muted, say
 from byzccl.errors import Error
 from byzccl.options import CommunicatorOptions
 
-Tensors = Mapping[str, Mapping[str, torch.Tensor]]
-"""For each parameter, its values under "", and its state."""
 Buffers = Sequence[tuple[str, torch.Tensor]]
 
 _TRIES = 3
@@ -25,29 +23,17 @@ _TRIES = 3
 
 
 class Repair:
-    def __init__(
-        self,
-        job: Communicator,
-        nonce: str,
-        donors: list[int],
-        wanted: Mapping[int, list[str]],
-        scales: _C.BufferScales,
-    ) -> None:
-        """Each rank in `wanted` is to get those parameters, as most of the `donors` hold them."""
-        self._job, self._scales = job, scales
-        self._plan = _C.RepairPlan(nonce, donors, wanted)
-        self._is_damaged = job.rank in wanted
+    def __init__(self, job: Communicator, plan: _C.RepairPlan, of: _C.ReplicaInspection) -> None:
+        self._job, self._plan, self._inspection = job, plan, of
+        self._is_damaged = job.rank in plan.wanted
         self._store = timed(job.store)
         self._tried: set[int] = set()
         self.is_over = False
 
     def attempt(
-        self, step: int, has_met: bool, own: Tensors | None, also: Sequence[str], buffers: Buffers
+        self, step: int, has_met: bool, own: Sequence[object] | None, buffers: Buffers
     ) -> None:
-        """Call it on all replicas. `own` is None on a rank that has fallen behind since the check.
-
-        All damaged ranks get the parameters in `also` too, and new values for ruined `buffers`.
-        """
+        """Call it on all replicas. `own` is None if this one has fallen behind since the check."""
         if step in self._tried:
             return
         self._tried.add(step)
@@ -60,14 +46,14 @@ class Repair:
             self.is_over = has_met or len(self._tried) == _TRIES
             if not has_met:
                 raise Error("the ranks did not begin a step at about the same time")
-            self._run(own, also, buffers)
+            self._run(own, buffers)
         except (Error, torch.OutOfMemoryError) as error:
             if self.is_over and self._is_damaged:
                 say("repair-failed", job_ranks=[job._job_ranks[job.rank]], error=error)
         if interrupts:
             raise interrupts[0]
 
-    def _run(self, own: Tensors | None, also: Sequence[str], buffers: Buffers) -> None:
+    def _run(self, own: Sequence[object] | None, buffers: Buffers) -> None:
         job, stack = self._job, ExitStack()
 
         def connect(team: list[int]) -> _C.Communicator:
@@ -85,6 +71,5 @@ class Repair:
             stack.enter_context(library_muted())
             return among._open()
 
-        self._plan.also = list(also)
         with stack:
-            _C.repair(job._open(), job.store, self._plan, own, buffers, self._scales, connect)
+            _C.repair(job._open(), job.store, self._plan, self._inspection, own, buffers, connect)

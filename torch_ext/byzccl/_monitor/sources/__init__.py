@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""The monitor's sources that look at gradients, updates and saves."""
+"""The monitor's sources that look at gradients, updates, replicas and saves."""

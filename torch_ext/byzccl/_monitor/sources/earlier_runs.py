@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from numbers import Number
-from typing import Any
 
 import torch
 from torch.optim import Optimizer
@@ -19,7 +18,7 @@ from byzccl._monitor.findings import Finding
 from byzccl._monitor.monitor import KNOWN_FAULTS, Inspection, Monitor
 from byzccl._monitor.optimizers import parameters_of
 from byzccl._monitor.replicas.checksums import digests, in_memory_order, values_of
-from byzccl._monitor.replicas.replica_comparison import short_hash
+from byzccl._monitor.sources.replica_comparison import short_hash
 from byzccl._torch.modules import instances_of
 from byzccl._torch.tensors import is_capturing
 
@@ -70,14 +69,8 @@ class KnownFaults(Inspection):
 
     name = KNOWN_FAULTS
 
-    def report(self, monitor: Monitor, step: int) -> Any:
-        return _C.KnownFaults.report(monitor.core)
-
-    def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
-        return _C.KnownFaults.merge(monitor.core, dict(reports), monitor.ranks.machines)
-
-    def judge(self, monitor: Monitor, step: int, merged: Any) -> list[Finding]:
-        return _C.KnownFaults.judge(monitor.core, step, merged)
+    def in_core(self, monitor: Monitor) -> _C.Inspection:
+        return _C.known_faults_inspection(monitor.core, monitor.ranks.machines)
 
 
 class RepeatedFailures(Inspection):

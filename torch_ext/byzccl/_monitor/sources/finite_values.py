@@ -24,6 +24,7 @@ from byzccl._monitor.replicas.checksums import values_of
 from byzccl._monitor.sources.model_copies import ModelCopies
 from byzccl._monitor.weak_values import WeakValues
 from byzccl._torch import pytree
+from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.optim import is_zero_redundancy
 from byzccl._torch.tensors import is_capturing, is_dtensor, local_part, without_torch_function
@@ -205,6 +206,13 @@ class FiniteValues(Inspection):
     def search(self, monitor: Monitor, seeks_copies: bool = False) -> _C.Damage | None:
         """Returns the damage that this rank can tell without the others."""
         return self._core.search(monitor.core, self._model(monitor, seeks_copies))
+
+    def search_if_possible(self, monitor: Monitor) -> _C.Damage | None:
+        """The next check reports any error."""
+        if not is_in_backward() and not is_capturing():
+            with tolerating_errors():
+                return self.search(monitor)
+        return None
 
     def last_search(self, monitor: Monitor) -> _C.Damage | None:
         """Like search(), but a program may have freed its model before the job closes.

@@ -33,16 +33,17 @@ class UpdateEnds(Listener):
         self,
         optimizers: ModelOptimizers,
         next_step: Callable[[], int],
+        note_end: Callable[[int, bool], None],
         after_update: Callable[[bool], None],
     ) -> None:
-        """`after_update` gets whether the optimizer is known to have applied the gradients.
+        """`note_end` gets the first step of the next update, and whether the last was skipped.
 
-        The method `next_step` is held weakly, because its owner has the monitor.
+        `after_update` gets whether the optimizer is known to have applied the gradients. That
+        method and `next_step` are held weakly, because their objects own this one.
         """
-        self._optimizers, self._after_update = optimizers, after_update
+        self._optimizers, self._note_end = optimizers, note_end
         self._next_step = weakref.WeakMethod(next_step)
-        self.note_end: Callable[[int, bool], None] = lambda next_step, was_skipped: None
-        """Gets the first step of the next update, and whether the last one was skipped."""
+        self._after_update = weakref.WeakMethod(after_update)
         self._ended_at = optimizers.reductions()
         self._passes = 0
         """The reductions of the last update that no unseen skip can have lengthened."""
@@ -116,6 +117,6 @@ class UpdateEnds(Listener):
         self._ended_at = self._optimizers.reductions()
         self._probe = None
         if (next_step := self._next_step()) is not None:
-            self.note_end(next_step(), was_skipped)
-        if not is_capturing():
-            self._after_update(was_applied)
+            self._note_end(next_step(), was_skipped)
+        if not is_capturing() and (after_update := self._after_update()) is not None:
+            after_update(was_applied)

@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
+from byzccl._C import LONG_RUN, LONG_START, MOST_LOST
 from byzccl._monitor.optimizers import Listener, listen
-from byzccl._monitor.sources.lost_updates import LONG_RUN, LONG_START, MOST_LOST
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.progress import around_scaled_step, has_overflowed
 from byzccl._torch.tensors import is_capturing

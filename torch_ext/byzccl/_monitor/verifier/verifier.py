@@ -37,16 +37,16 @@ from byzccl._monitor.nesting import Nesting
 from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.kept_sums import KeptSums
+from byzccl._monitor.sources.meetings import Meetings
+from byzccl._monitor.sources.observed_replicas import ObservedReplicas
 from byzccl._monitor.sources.saves import Saves
+from byzccl._monitor.sources.stalls import ObservedStalls
 from byzccl._monitor.verifier.checks import Checks
 from byzccl._monitor.verifier.machines import Machines
-from byzccl._monitor.verifier.meetings import Meetings
 from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
-from byzccl._monitor.verifier.observed_replicas import ObservedReplicas
 from byzccl._monitor.verifier.resumption import Resumption
 from byzccl._monitor.verifier.saving import Saving
 from byzccl._monitor.verifier.skipped_updates import SkippedUpdates
-from byzccl._monitor.verifier.stalls import ObservedStalls
 from byzccl._monitor.verifier.steps import StepEnd, Steps
 from byzccl._monitor.verifier.updates import Updates
 from byzccl._monitor.verifier.verified import Verified

@@ -3,15 +3,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from torchft.manager import Manager
 
 from byzccl._monitor.model import Model
 from byzccl._monitor.monitor import Monitor
-from byzccl._monitor.replicas.replica_comparison import Held
-from byzccl._monitor.replicas.replica_guard import ModelReplicas
-from byzccl._monitor.replicas.replica_vote import Outcome
+from byzccl._monitor.sources.replica_comparison import Held
+from byzccl._monitor.sources.replica_guard import ModelReplicas
 from byzccl.errors import Error
 
 
@@ -23,7 +23,7 @@ class GroupReplicas(ModelReplicas):
     ) -> None:
         """The metrics continue those of the `earlier` quorum."""
         super().__init__(model)
-        self._damages: int = 0 if earlier is None else earlier._damages
+        self._earlier: dict[str, float] = {} if earlier is None else earlier.metrics()
         self._manager, self._is_damaged = manager, False
         self._trusts_groups = True
 
@@ -32,9 +32,11 @@ class GroupReplicas(ModelReplicas):
         self._trusts_groups = monitor.settings.trusts_ranks
         return {} if self._manager.errored() else super()._held(monitor)
 
-    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
-        is_wanted = any(monitor.ranks.own in dict(wanted) for _, wanted in out.repairs)
-        self._is_damaged = is_wanted and monitor.settings.enforces and self.can_repair()
+    def metrics(self) -> dict[str, float]:
+        return {name: x + self._earlier.get(name, 0) for name, x in super().metrics().items()}
+
+    def _learn(self, monitor: Monitor, step: int, outcome: Mapping[str, Any]) -> None:
+        self._is_damaged = any(monitor.ranks.own in x.wanted for x in self._core.take_repairs())
 
     def can_repair(self) -> bool:
         """The step in which a group recovers may fail too, for lack of participants.

@@ -6,7 +6,7 @@ csrc/health/inspections/stalls.hpp decides when to look, and what follows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 
 from torch.optim import Optimizer
@@ -17,7 +17,6 @@ from byzccl._collectives.store_meeting import meet
 from byzccl._monitor.findings import Finding
 from byzccl._monitor.monitor import Monitor, Source, Step
 from byzccl._monitor.sources.finite_values import FiniteValues
-from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.optim import local_gradients
 from byzccl._torch.tensors import is_capturing
 from byzccl.errors import Error
@@ -25,52 +24,17 @@ from byzccl.errors import Error
 _PERIOD = _C.STALL_PERIOD
 
 
-class Stalls(Source):
-    """The reductions show a stall to all ranks at once."""
+class ObservedStalls(Source):
+    """byzccl.verify() sees no reductions, so each rank measures its gradients once in a period."""
 
     name = "stalls"
 
-    def __init__(self, values: FiniteValues, may_wait: Callable[[], bool] = lambda: True) -> None:
-        """`may_wait` returns whether after_step() may wait for the device."""
-        self._values, self._may_wait = values, may_wait
-        self.check_now: Callable[[], bool] = bool
-        """Makes the next step a check. Returns False if the job has no checks."""
-        self.has_non_finite: Callable[[], bool] = bool
-        """Returns whether gradients may be NaN although their reductions do not fail."""
-        self._core = _C.Stalls()
-
-    def after_step(self, monitor: Monitor, step: Step) -> list[Finding]:
-        return self._core.after_step(
-            monitor.core,
-            step.number,
-            step.reports,
-            lambda: self._search(monitor),
-            self.has_non_finite,
-            lambda: self._check_if_repaired(monitor),
-            None,
-            None,
-        )
-
-    def _search(self, monitor: Monitor) -> _C.Damage | None:
-        """The next check reports any error."""
-        if self._may_wait() and not is_in_backward() and not is_capturing():
-            with tolerating_errors():
-                return self._values.search(monitor)
-        return None
-
-    def _check_if_repaired(self, monitor: Monitor) -> bool:
-        return monitor.repairs() and self.check_now()
+    def __init__(self, values: FiniteValues) -> None:
+        self._search = values.search_if_possible
+        self._core, self._gradients = _C.Stalls(), _C.UpdateGuard()
 
     def resume(self, counters: Mapping[str, int]) -> None:
         self._core.resume()
-
-
-class ObservedStalls(Stalls):
-    """byzccl.verify() sees no reductions, so each rank measures its gradients once in a period."""
-
-    def __init__(self, values: FiniteValues) -> None:
-        super().__init__(values)
-        self._gradients = _C.UpdateGuard()
 
     def after_update(self, optimizer: Optimizer, step: int) -> None:
         """A GPU has one more step to deliver the result, so the host does not wait."""
@@ -82,10 +46,7 @@ class ObservedStalls(Stalls):
         return self._core.after_step(
             monitor.core,
             step.number,
-            (),
             lambda: self._search(monitor),
-            None,
-            None,
             self._is_stalled,
             lambda key: _have_all_looked(monitor, key),
         )

@@ -18,8 +18,8 @@ from byzccl._collectives.store_meeting import PATIENCE
 from byzccl._monitor.job import Job
 from byzccl._monitor.monitor import Monitor, Source
 from byzccl._monitor.optimizers import Listener, listen
-from byzccl._monitor.replicas.replica_comparison import ReplicaComparison
-from byzccl._monitor.verifier.meetings import Meetings
+from byzccl._monitor.sources.meetings import Meetings
+from byzccl._monitor.sources.replica_comparison import ReplicaComparison
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.progress import has_built_optimizer, is_inner_step
 from byzccl._torch.tensors import is_capturing

@@ -33,21 +33,17 @@ from byzccl._monitor.findings import Finding, NotCovered, Notice
 from byzccl._monitor.monitor import DETAILS, Monitor
 from byzccl._monitor.optimizers import parameters_of
 from byzccl._monitor.replicas.checksums import checksums_of, values_of
-from byzccl._monitor.replicas.replica_comparison import (
+from byzccl._monitor.sources.replica_comparison import (
     Held,
-    Holders,
     ReplicaComparison,
     pack,
     renormed_ids,
     short_hash,
     unpack,
 )
-from byzccl._monitor.replicas.replica_vote import Outcome, Report, by_parameter
 from byzccl._torch import ddp as torch_ddp
 from byzccl._torch.tensors import is_dtensor
 
-_LEARNT = "="
-"""The key of a parameter whose replicas nothing states begins with this."""
 _FEW = 64
 """Fewer elements may change alike by chance: Adam's first step depends only on signs."""
 
@@ -67,7 +63,7 @@ class _History:
 
 def _has_zero_gradient(parameter: torch.Tensor) -> bool:
     """Weight decay alone changes experts alike, as long as they get no tokens."""
-    gradient = None if parameter.grad is None else values_of(parameter.grad)
+    gradient = values_of(parameter.grad)
     return gradient is not None and not gradient.any()
 
 
@@ -128,7 +124,7 @@ class _Statements:
 
 class ObservedReplicas(ReplicaComparison):
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(keys_vary=True)
         self._size, self._update, self._skipped = 1, 0, 0
         self._histories = WeakKeyDictionary[Optimizer, dict[int, _History]]()
         self._unconfirmed: dict[int, list[_History]] = {}
@@ -235,9 +231,9 @@ class ObservedReplicas(ReplicaComparison):
             label = (
                 stated.labels.get(keys[0], one.label) if one.label and len(keys) == 1 else one.label
             )
-            held |= dict.fromkeys(keys, one._replace(label=label)) or {
-                one.name: one._replace(label="")
-            }
+            held |= {
+                key: one._replace(label=label, is_learnt=key == history.key) for key in keys
+            } or {one.name: one._replace(label="")}
         return held
 
     def _learn_keys(self, histories: Mapping[str, _History]) -> None:
@@ -251,7 +247,7 @@ class ObservedReplicas(ReplicaComparison):
                 history.origin = checksum
             elif checksum != history.origin and not _has_zero_gradient(history.parameter):
                 seen[key := short_hash([form, checksum, gradient])] += 1
-                history.key = f"{_LEARNT}{key}.{seen[key]}"
+                history.key = f"={key}.{seen[key]}"
                 self._changed.append(history)
             origin = short_hash([form, history.origin])
             self._origins.append((name, origin, history.key or str(checksum)))
@@ -273,33 +269,10 @@ class ObservedReplicas(ReplicaComparison):
         for report in reports.values():
             distinct.setdefault(report["origins"], report)
         for report in distinct.values() if len(distinct) > 1 else ():
-            for name, origin, key in unpack(report, report["origins"]) or ():
+            for name, origin, key in unpack(report, "origins") or ():
                 keys[name, origin].add(key)
         parted = dict.fromkeys(name for (name, _), several in keys.items() if len(several) > 1)
         return {"outcome": super().merge(monitor, reports), "parted": list(parted)}
-
-    def _compare(self, holders: Holders, out: Outcome) -> set[tuple[int, ...]]:
-        """Ranks with different bits may still share some keys, so it reads one Report of each."""
-        alike = {each[0]: each for each in holders.alike}
-        reports = holders.read(alike)
-        table, by_firsts = by_parameter(reports), defaultdict[tuple[int, ...], list[str]](list)
-        for key, rows in table.items():
-            by_firsts[tuple(rows)].append(key)
-        groups, lone, shared = set(), set[tuple[int, str]](), set[tuple[int, str]]()
-        learnt: dict[str, bool] = {}  # By name, whether any rank shares such a key.
-        for firsts, keys in by_firsts.items():
-            ranks = sorted(rank for first in firsts for rank in alike[first])
-            for key, rank in ((key, rank) for key in keys for rank in firsts):
-                (shared if len(ranks) > 1 else lone).add((rank, name := table[key][rank].name))
-                if key.startswith(_LEARNT):
-                    learnt[name] = learnt.get(name, False) or len(ranks) > 1
-            groups |= {tuple(ranks)} if len(ranks) > 1 else set()
-            if any(len({row.checksum for row in table[key].values()}) > 1 for key in keys):
-                distinct, faulty = holders.distinct(ranks)
-                self._vote.judge(_restricted(distinct, keys), faulty, out)
-        out.alone += [name for name, is_shared in learnt.items() if not is_shared]
-        out.is_partial |= not lone <= shared
-        return groups
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
         if step not in self._unconfirmed:  # Its keys have been forgotten since.
@@ -317,25 +290,7 @@ class ObservedReplicas(ReplicaComparison):
             yield NotCovered(
                 what, Notice("replicas-unknown", step, {"names": names}, key=names), key="parted"
             )
-        alone, reported = set(merged["outcome"].get("alone", ())), self._reported.get(step, {})
+        alone = self._core.drop_learnt(step, set((merged["outcome"] or {}).get("alone", ())))
         for history in self._all_histories():
-            if history.key in reported and reported[history.key][0] in alone:
-                history.is_alone = True
-                del reported[history.key]
+            history.is_alone |= history.key in alone
         yield from super().judge(monitor, step, merged["outcome"])
-
-
-def _restricted(reports: Mapping[int, Report], keys: Sequence[str]) -> dict[int, Report]:
-    """A rank whose gradient differs from most has taken another step, and is not called damaged."""
-    rows = {rank: {key: reports[rank].rows[key] for key in keys} for rank in reports}
-    last = {
-        k: next((x.gradient for x in reversed(rows[k].values()) if x.gradient), 0) for k in rows
-    }
-    votes = Counter[int]()
-    for rank, gradient in last.items():
-        votes[gradient] += 1 + len(reports[rank].copies)
-    has_majority = 2 * max(votes.values(), default=0) > votes.total()
-    return {
-        k: Report(rows[k], x.position ^ last[k] * has_majority, None, x.copies)
-        for k, x in reports.items()
-    }

@@ -8,6 +8,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch.optim import Optimizer
@@ -22,14 +23,13 @@ from byzccl._monitor.job import Job
 from byzccl._monitor.model import Model
 from byzccl._monitor.monitor import Monitor
 from byzccl._monitor.optimizers import Listener, ParameterIds, listen, parameters_of
-from byzccl._monitor.replicas.checksums import checksums_of, values_of
-from byzccl._monitor.replicas.replica_comparison import Held, ReplicaComparison, renormed_ids
+from byzccl._monitor.replicas.checksums import values_of
 from byzccl._monitor.replicas.replica_repair import Buffers, Repair
-from byzccl._monitor.replicas.replica_vote import Outcome
-from byzccl._torch.autograd import is_in_backward, version_of
+from byzccl._monitor.sources.replica_comparison import Held, ReplicaComparison, renormed_ids
+from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.optim import is_zero_redundancy, steps_of
-from byzccl._torch.tensors import is_capturing, without_torch_function
+from byzccl._torch.tensors import is_capturing
 
 
 def _without_shards(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
@@ -47,14 +47,12 @@ class ModelReplicas(ReplicaComparison, Listener):
 
     def __init__(self, model: Callable[[], Model], part: int = 0) -> None:
         """Ranks with the same `part` hold the same shards."""
-        super().__init__()
+        super().__init__([*model().parameters.items()])
         self._model, self._part = model, part
         # A discriminator is frozen in the pass of its generator, which may be a step's first.
         self._reduced = {name for name, each in model().parameters.items() if each.requires_grad}
         self._unfrozen: set[str] = set()
         """DDP does not reduce what was frozen at first, so that is compared but never healed."""
-        with without_torch_function():  # A lazy parameter refuses most calls.
-            self._agreed_versions = {k: version_of(x) for k, x in model().parameters.items()}
         self._has_origins = False
         self._has_loaded = weakref.WeakKeyDictionary[Optimizer, bool]()
         """For each optimizer that has stepped, whether it has loaded a state since then."""
@@ -73,13 +71,12 @@ class ModelReplicas(ReplicaComparison, Listener):
         if torch.is_grad_enabled() and not (is_in_backward() or is_capturing()):
             self._has_origins = True
             with tolerating_errors():
-                self._began_with = {}
+                self._core.forget_origins()
                 self._note_origins({**self._model().parameters, **self._stand_ins()})
         return ()
 
     def _note_origins(self, named: Mapping[str, torch.Tensor]) -> None:
-        new = {key: each for key, each in named.items() if key not in self._began_with}
-        self._began_with |= zip(new, checksums_of([*new.values()]), strict=True)
+        self._core.note_origins({key: values_of(each) for key, each in named.items()})
 
     def _stand_ins(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that optimizers may be stepping in place of the model's."""
@@ -102,7 +99,7 @@ class ModelReplicas(ReplicaComparison, Listener):
                     self._note_origins(self._stand_ins())
                     self._note_alike(optimizer)
             if (optimizer.state or has_loaded) and (any(are_own) or self._has_stand_in(optimizer)):
-                self._note_state(optimizer)
+                self._core.note_loaded_state(steps_of(optimizer))
 
     def _note_alike(self, optimizer: Optimizer) -> None:
         """Runs before the first update of an optimizer that has other tensors than the model's."""
@@ -111,16 +108,11 @@ class ModelReplicas(ReplicaComparison, Listener):
         ids = set(map(id, self._stand_ins().values()))
         return not ids.isdisjoint(map(id, parameters_of(optimizer)))
 
-    def _note_state(self, optimizer: Optimizer) -> None:
-        """It marks all parameters, because each rank of a sharded optimizer steps other ones."""
-        self._before_load, steps = set(self._reported), steps_of(optimizer)
-        self._began_with = {k: hash((x, steps)) for k, x in self._began_with.items()}
-
     def applies(self, monitor: Monitor) -> bool:
         return len(monitor.ranks.machines) > 1
 
     def _state(
-        self, name: str, parameter: torch.Tensor, optimizers: list[Optimizer]
+        self, parameter: torch.Tensor, optimizers: list[Optimizer]
     ) -> dict[str, torch.Tensor]:
         return {}
 
@@ -140,7 +132,7 @@ class ModelReplicas(ReplicaComparison, Listener):
             is_compared = (is_reduced or name in self._unfrozen) and id(each) not in exempt
             label = f"part {self._part}" if is_compared else ""
             is_trained = is_reduced and (may_train_copies or has_state or id(each) in trained)
-            held[name] = Held(name, each, label, is_trained, self._state(name, each, optimizers))
+            held[name] = Held(name, each, label, is_trained, self._state(each, optimizers))
         return held
 
 
@@ -154,8 +146,6 @@ class ReplicaGuard(ModelReplicas):
         super().__init__(model, communicator.rank % communicator._options.parts)
         self._communicator, self._has_masters = communicator, has_masters
         self._repair: Repair | None = None
-        self._own_state: set[tuple[str, str]] = set()
-        self._scales = _C.BufferScales()
         self._alike = WeakIdKeyDictionary()
         """Its keys are the stand-ins that began with the values of this model's parameters."""
         self._skipped, self._last_skipped = 0, -1
@@ -164,15 +154,14 @@ class ReplicaGuard(ModelReplicas):
         self._checked = self._agreements = self._resumptions = 0
 
     def _state(
-        self, name: str, parameter: torch.Tensor, optimizers: list[Optimizer]
+        self, parameter: torch.Tensor, optimizers: list[Optimizer]
     ) -> dict[str, torch.Tensor]:
         found = dict[str, torch.Tensor | None]()
         for optimizer in _without_shards(optimizers):
             # Use get(), because indexing this defaultdict would create an entry.
             if isinstance(state := optimizer.state.get(parameter), Mapping):
                 found |= {str(k): values_of(x) for k, x in state.items() if torch.is_tensor(x)}
-        own = self._own_state
-        return {k: x for k, x in sorted(found.items()) if x is not None and (name, k) not in own}
+        return {key: each for key, each in found.items() if each is not None}
 
     def _stepped(self) -> dict[int, torch.Tensor]:
         """Returns the tensors of all optimizers of the process, by their ids."""
@@ -219,7 +208,7 @@ class ReplicaGuard(ModelReplicas):
         masters = _C.find_master_weights([*values.values()], [*idle.values()], are_alike)
         for index in masters:
             each, name = stand_ins[key := keys[index]], f"{index} of the master weights"
-            state = self._state(key, each, optimizers)
+            state = self._state(each, optimizers)
             held[key] = Held(name, each, f"part {self._part}", True, state, is_master=True)
         return held | {name: held[name]._replace(is_trained=True) for name in idle if masters}
 
@@ -228,9 +217,6 @@ class ReplicaGuard(ModelReplicas):
         own = () if ddp is None else ddp.parameters_to_ignore
         saved = ((k, x) for k, x in saved_tensors(root) if not isinstance(x, torch.nn.Parameter))
         return list(_readable((name, x) for name, x in saved if name not in own).items())
-
-    def _ruined(self, monitor: Monitor) -> str:
-        return self._scales.inspect(self._buffers()) if monitor.settings.enforces else ""
 
     def _progress(self) -> tuple[int, int | None]:
         return self._skipped, self._agreements if self._has_seen_join else None
@@ -250,21 +236,18 @@ class ReplicaGuard(ModelReplicas):
     def can_repair(self) -> bool:
         return True
 
-    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
-        before, communicator = self._vote.last.own_state, self._communicator
-        # State that was damaged just before a check reaches its parameter by the next one.
-        for name, keys in out.own_state.items():
-            self._own_state.update((name, key) for key in keys if key in before.get(name, ()))
+    def _own_repair(self, plans: list[_C.RepairPlan]) -> _C.RepairPlan | None:
+        """Returns the plan for this rank's replicas, with the communicator's numbers for them."""
+        parts = self._communicator._options.parts
+        return next((each for each in plans if each.donors[0] % parts == self._part), None)
+
+    def _learn(self, monitor: Monitor, step: int, outcome: Mapping[str, Any]) -> None:
         if self._resumptions != monitor.record.resumptions:
             self._resumptions, self._agreements = monitor.record.resumptions, 0
-        is_odd = any(groups[0] == [communicator.rank] for _, groups, _ in out.findings)
-        self._agreements += not is_odd and not out.own_state
-        self._checked, self._repair = step, None
-        if not out.repairs:
-            self._scales.accept()
-        for donors, wanted in out.repairs if monitor.settings.enforces else ():
-            if donors[0] % communicator._options.parts == self._part:
-                self._repair = Repair(communicator, out.nonce, donors, dict(wanted), self._scales)
+        is_odd = any(groups[0] == [self._communicator.rank] for _, groups, _ in outcome["findings"])
+        self._agreements += not is_odd and not outcome["own_state"]
+        self._checked, plan = step, self._own_repair(self._core.take_repairs())
+        self._repair = None if plan is None else Repair(self._communicator, plan, self._core)
 
     def repair(self, monitor: Monitor, step: int, has_met: bool) -> None:
         if (
@@ -273,16 +256,6 @@ class ReplicaGuard(ModelReplicas):
             or self._resumptions != monitor.record.resumptions
         ):
             return
-        held, out = self._held(monitor), self._vote.last
-        tensors = {
-            name: {"": values}
-            | {k: x for k, x in each.state.items() if k not in out.own_state.get(name, ())}
-            for name, each in held.items()
-            if each.label and "" not in out.own_state.get(name, ())
-            if (values := values_of(each.parameter)) is not None
-        }
-        # Until the repair, damage spreads between a parameter and its master weights.
-        has_masters = self._has_masters or any(each.is_master for each in held.values())
-        also = [name for name in tensors if has_masters and name not in out.unequal]
         is_behind = self._checked <= self._last_skipped < step
-        self._repair.attempt(step, has_met, None if is_behind else tensors, also, self._buffers())
+        own = None if is_behind else self._described(monitor)
+        self._repair.attempt(step, has_met, own, self._buffers())
