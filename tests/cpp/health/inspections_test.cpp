@@ -188,7 +188,8 @@ TEST_CASE("a third attempt from the same start is refused") {
   CHECK_FALSE(is_refused({"weights", "options"}));
   CHECK_FALSE(is_refused({"weights", "options"}));
   CHECK(is_refused({"weights", "options"}));
-  CHECK_FALSE(is_refused({"weights", "other options"}));
+  SECTION("other options") { CHECK_FALSE(is_refused({"weights", "other options"})); }
+  SECTION("other weights") { CHECK_FALSE(is_refused({"other weights", "options"})); }
 }
 
 TEST_CASE("a difference between replicas is reported once, and is damage unless it is repaired") {

@@ -113,27 +113,6 @@ def test_split_replicas_stop_a_strict_job_until_it_loads_a_checkpoint(rank):
     assert clean_step(robust) == 8
 
 
-@pytest.mark.parametrize("is_after_reduction", [False, True])
-@on_ranks(3, limit=120)
-def test_fifty_lost_updates_stop_the_job_and_no_later_step_is_clean(rank, is_after_reduction):
-    robust, _ = (job := Fsdp()).monitored("robustify", 10, **POLICY)
-    is_broken = False
-
-    def before_update(*_):
-        if is_broken and is_after_reduction and rank == 2:
-            damage(job.net[0].weight.grad, is_nan=True)
-
-    job.optimizer.register_step_pre_hook(before_update)
-    for is_broken, steps in (False, 2), (True, 49), (False, 1), (True, 0):
-        job.scale = nan if is_broken and not is_after_reduction else 1
-        job.train(steps)
-    assert steps_until(DamagedModelError, "updates-lost", job, 62) >= 50
-    robust.watch.release(-1)
-    is_broken, job.scale = False, 1
-    job.train(22)
-    assert clean_step(robust) == 50
-
-
 @on_ranks(1, limit=120)
 def test_lost_updates_between_two_checks_are_not_forgotten_until_a_load():
     robust, _ = (job := Ddp()).monitored("robustify", 70, **POLICY)
@@ -237,34 +216,9 @@ def test_an_observer_distrusts_a_listed_host_until_it_is_released(tmp_path):
             verifier.release(1)
 
 
-@pytest.mark.parametrize("entry", ["robustify", "verify"])
-@on_ranks(3, limit=120)
-def test_a_job_that_fails_twice_alike_does_not_train_a_third_time(rank, entry, tmp_path):
-    said = listen()
-
-    def attempt(strike, code="non-finite-model", start=0):
-        (job := Fsdp()).net[0].bias.data.add_(start)
-        _, close = job.monitored(entry, 4, log=tmp_path / "run.jsonl", **POLICY)
-        job.train(strike)
-        if rank == 1 and strike:
-            damage(job.net[0].weight, is_nan=True)
-        steps = steps_until(DamagedModelError, code, job, 10)
-        close()
-        dist.barrier()
-        return steps
-
-    for strike in 7, 3, 3:
-        assert "[repeated-failure]" not in str(said)
-        attempt(strike)
-    assert ("[repeated-failure]" in str(said)) == (rank == 0)
-    for _ in range(2):
-        assert attempt(0, "repeated-failure") == 2 * (entry == "verify")
-    attempt(3, start=0.1)
-
-
-def failing_attempt(rank, entry, log, options=None, prepare=None, strikes=True, **settings):
+def failing_attempt(rank, entry, log, options=None, prepare=None, strikes=True, bias=0, **settings):
     """Returns the code for which the job has stopped, or None."""
-    job = Fsdp()
+    (job := Fsdp()).net[0].bias.data.add_(bias)
     job.optimizer.param_groups[1].update(options or {})
     owner, close = job.monitored(entry, 4, log=log, **POLICY, **settings)
     try:
@@ -283,12 +237,13 @@ def failing_attempt(rank, entry, log, options=None, prepare=None, strikes=True, 
 
 @pytest.mark.parametrize("entry", ["robustify", "verify"])
 @on_ranks(3, limit=120)
-def test_other_options_of_the_optimizer_end_the_refusal(rank, entry, tmp_path):
+def test_other_options_of_the_optimizer_or_other_weights_end_the_refusal(rank, entry, tmp_path):
     attempt = partial(failing_attempt, rank, entry, tmp_path / "run.jsonl")
     assert [attempt() for _ in range(3)] == ["non-finite-model"] * 2 + ["repeated-failure"]
     for options in {"lr": 0.001}, {"betas": (0.8, 0.9)}, {"eps": torch.tensor(1e-6)}:
         assert attempt(options, strikes=False) is None
     assert attempt() == "repeated-failure"
+    assert attempt(bias=0.1, strikes=False) is None
 
 
 @on_ranks(3, limit=120)

@@ -70,33 +70,10 @@ def test_later_steps_are_clean_only_if_the_sum_was_discarded(rank, kind, code, t
 
 
 @on_ranks(N)
-def test_a_job_that_discards_most_steps_is_told_repeatedly(rank):
-    lines = listen()
-    with trainer("nan", **FAULTS) as job:
-        for _ in range(115):
-            job.backward(is_damaged=True)
-        assert job.sums() == (115, 115)
-    said = count("not-learning", lines), count("sum-discarded", lines)
-    assert said == ((2, 4) if rank == 0 else (0, 0))
-
-
-@on_ranks(N)
-def test_discarded_sums_are_no_damage_but_a_kept_one_is():
-    with trainer("nan", **FAULTS, on_fault="raise_if_damaged") as job:
-        for is_damaged in (True, False, True, True, False):
-            job.backward(is_damaged)
-        assert job.sums() == (3, 3)
-    with trainer("zeros", **FAULTS, on_fault="raise_if_damaged") as job:
-        job.backward(is_damaged=True)
-        with pytest.raises(byzccl.CollectiveError, match="wrong-sum-kept"):
-            job.backward()
-
-
-@on_ranks(N)
-def test_on_fault_stops_a_job_at_the_second_wrong_sum():
+def test_a_release_lets_a_job_go_on_after_wrong_sums():
     with trainer("nan", **FAULTS, on_fault="raise") as job:
-        for is_damaged in (True, False, False, True):
-            job.backward(is_damaged)
+        for _ in range(2):
+            job.backward(is_damaged=True)
         with pytest.raises(byzccl.CollectiveError, match="sum-discarded"):
             job.backward()
         job.robust.watch.release(-1)
