@@ -14,6 +14,7 @@ import torch
 from accelerate import Accelerator
 from torch.utils.data import DataLoader
 from trainers import hugging_face_trainer, lightning_trainer
+from transformers.trainer_utils import sort_checkpoints
 
 import byzccl
 import byzccl.integrations.accelerate
@@ -29,6 +30,18 @@ EXAMPLES = (
 def test_an_example_beats_its_attacker(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # An example resumes from the checkpoints that it finds.
     check_example(torchrun(lambda rank: output(name)))
+
+
+def test_only_the_rank_that_deletes_old_checkpoints_lists_them(tmp_path, monkeypatch):
+    def sort(*arguments, **keywords):
+        assert os.environ["RANK"] == "0"
+        return sort_checkpoints(*arguments, **keywords)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("byzccl.integrations.transformers.sort_checkpoints", sort)
+    torchrun(lambda rank: output("transformers_trainer"))
+    kept = {each.name for each in tmp_path.glob("build/transformers/checkpoint-*")}
+    assert {"checkpoint-24", "checkpoint-32"} <= kept and "checkpoint-16" not in kept
 
 
 def test_lightning_restores_the_momentum_of_each_rank(tmp_path):

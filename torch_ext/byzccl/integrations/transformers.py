@@ -154,7 +154,7 @@ class _Checkpoints:
             _checkpoints.record(self._callback.robust, checkpoint)
         if limit and is_joint:
             best = trainer.state.best_model_checkpoint
-            saved = sort_checkpoints(str(folder), use_mtime=True, best_model_checkpoint=best)
+            saved = self._saved(folder, use_mtime=True, best_model_checkpoint=best)
             old = [each for each in saved[:-limit] if not best or Path(each) != Path(best)]
             self._delete(folder, old, keep=1)
 
@@ -179,7 +179,7 @@ class _Checkpoints:
             output = finalize(trial, *more, **keywords)
         if limit:
             folder = Path(trainer._get_output_dir(trial))
-            saved = sort_checkpoints(str(folder)) if best else []
+            saved = self._saved(folder) if best else []
             others = [each for each in saved if not Path(each).samefile(best)]
             self._delete(folder, others, keep=0)
         return output
@@ -199,6 +199,10 @@ class _Checkpoints:
             yield limit
         finally:
             self._limit, args.save_total_limit = None, limit
+
+    def _saved(self, folder: Path, **order: Any) -> list[str]:
+        """A rank that deletes none must not list them, because they may vanish meanwhile."""
+        return sort_checkpoints(str(folder), **order) if self._trainer.args.should_save else []
 
     def _delete(self, folder: Path, old: list[str], keep: int) -> None:
         def needed() -> set[str]:
