@@ -132,7 +132,7 @@ def test_only_ruined_layers_return_and_other_buffers_are_left_alone():
     class Tracker(nn.Module):
         def __init__(self):
             super().__init__()
-            for name in "loss_running_mean", "size_running_mean", "size_running_var", "mask":
+            for name in "loss_running_mean", "size_running_mean", "mask":
                 self.register_buffer(name, torch.zeros(()))
 
         def forward(self, loss, size):
@@ -143,7 +143,7 @@ def test_only_ruined_layers_return_and_other_buffers_are_left_alone():
     guard(tracker := Tracker(), enforces=True)
     for step in range(20):
         tracker(math.nan if step % 2 else 1, 1e6 * (step == 15))
-    assert [each.item() for each in tracker.buffers()] == [10, 1e6, 0, -math.inf]
+    assert [each.item() for each in tracker.buffers()] == [10, 1e6, -math.inf]
 
 
 def test_the_number_of_operators_does_not_depend_on_the_layers():

@@ -11,7 +11,6 @@
 #include <cstddef>
 #include <limits>
 #include <map>
-#include <set>
 
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
@@ -29,8 +28,6 @@ namespace {
 
 constexpr std::string_view kMeanSuffix = "running_mean";
 constexpr std::string_view kVarianceSuffix = "running_var";
-/// Torch's layers for batch and instance normalization have this buffer.
-constexpr std::string_view kCountSuffix = "num_batches_tracked";
 /// The first updates move the statistics from their initial values to those of the data.
 constexpr std::int64_t kSettlingUpdates = 10;
 constexpr double kRuinousGrowth = 10;
@@ -68,10 +65,7 @@ bool have_same_type(const at::Tensor& one, const at::Tensor& other) {
 
 std::vector<StatisticsGroup> group_statistics(const RunningStatistics::Buffers& buffers) {
   std::map<std::string_view, std::pair<at::Tensor, at::Tensor>> layers;
-  // Other statistics, such as those of a policy's observations, may grow by any factor.
-  std::set<std::string_view> norms;
   for (const auto& [name, buffer] : buffers) {
-    if (name.ends_with(kCountSuffix)) norms.emplace(name.data(), name.size() - kCountSuffix.size());
     if (!is_running_statistic(name) || !can_be_restored(buffer)) continue;
     const bool is_mean = name.ends_with(kMeanSuffix);
     const std::size_t length = name.size() - (is_mean ? kMeanSuffix : kVarianceSuffix).size();
@@ -89,8 +83,7 @@ std::vector<StatisticsGroup> group_statistics(const RunningStatistics::Buffers& 
   };
   for (const auto& [prefix, layer] : layers) {
     const auto& [variance, mean] = layer;
-    const bool is_pair = norms.contains(prefix) && variance.defined() && mean.defined() &&
-                         have_same_type(variance, mean);
+    const bool is_pair = variance.defined() && mean.defined() && have_same_type(variance, mean);
     add(variance, is_pair);
     add(mean, is_pair);
   }
