@@ -20,10 +20,10 @@ from byzccl._torch.progress import around_scaled_step
 
 
 class Driver(Inspection):
-    """Its core calls the public methods that Inspection lacks."""
+    """The C++ Driver calls back search(), checks_now() and names_of()."""
 
     name = "lost updates"
-    """That of its part in a check."""
+    """The name of the inspection that in_core() returns."""
 
     def __init__(
         self, job: Job, values: FiniteValues, gradients: list[_C.NonFiniteGradients], enforces: bool
@@ -50,6 +50,7 @@ class Driver(Inspection):
         if self._gradients and any(each.broken and not each.failed for each in step.reports):
             self._look_for_scaler(monitor.optimizers)
         is_on = any(each.is_on for each in self._gradients)
+        # Each flag must be reset, and any() would stop at the first.
         has_shown = sum(each.take_shown_overflow() for each in self._gradients) > 0
         self._core.after_reduction(self, monitor, step, self.own_run(), is_on, has_shown)
         return ()
@@ -62,7 +63,7 @@ class Driver(Inspection):
                 self._core.note_lasting(found, each.isolates)
 
     def _look_for_scaler(self, optimizers: Optimizers) -> None:
-        """A GradScaler must see the overflows that are excluded. It looks until an update ends."""
+        """Watches for a GradScaler until the update ends, because one must see each overflow."""
         gradients = self._gradients
 
         @outside_compiler

@@ -68,7 +68,9 @@ class ReplicaComparison(Inspection):
     _has_masters = False
     """Whether master weights are among the parameters, but not marked."""
 
-    def __init__(self, parameters: Buffers = (), keys_vary: bool = False) -> None:
+    def __init__(
+        self, parameters: Sequence[tuple[str, torch.Tensor]] = (), keys_vary: bool = False
+    ) -> None:
         self._core = _C.ReplicaInspection(parameters, keys_vary)
         self.confirmation = self._core.confirmation
         self._total = 0
