@@ -44,6 +44,7 @@ inline bool is_utf8_text(std::string_view bytes) {
 inline std::string printable(std::string_view text, std::size_t most = std::string_view::npos) {
   constexpr std::u32string_view kBlank = U"\t\n\r\xFEFF";
   // These are Unicode's controls, format characters, other separators and private characters.
+  // std::format knows them too, but needs a newer libstdc++ than a manylinux wheel may ask for.
   constexpr std::pair<char32_t, char32_t> kHidden[] = {
       {0x0, 0x1F},        {0x7F, 0xA0},       {0xAD, 0xAD},       {0x600, 0x605},
       {0x61C, 0x61C},     {0x6DD, 0x6DD},     {0x70F, 0x70F},     {0x890, 0x891},
