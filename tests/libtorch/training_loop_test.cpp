@@ -4,6 +4,7 @@
 #include <sys/wait.h>
 #include <torch/csrc/autograd/autograd.h>
 #include <torch/nn/modules/container/sequential.h>
+#include <torch/nn/modules/embedding.h>
 #include <torch/nn/modules/linear.h>
 #include <torch/optim/sgd.h>
 #include <torch/serialize.h>
@@ -176,6 +177,22 @@ TEST_CASE("a module that is loaded, cast, frozen and unfrozen trains as under pl
   loops[0].replica.reset();
   CAPTURE(loops[0].warnings);
   CHECK(loops[0].warnings.empty());
+}
+
+TEST_CASE("the gradient of a sparse embedding is reduced, also after a cast") {
+  std::array<at::Tensor, kRanks> gradients;
+  check_equal(on_ranks([&](Loop& loop) {
+    nn::Embedding table(nn::EmbeddingOptions(4, 2).sparse(true));
+    RobustDataParallel replica(table, loop.group, {.rule = Rule::parse("mean")});
+    for (const at::ScalarType type : {at::kFloat, at::kDouble}) {
+      table->zero_grad();
+      table->to(type);
+      replica.backward(table->forward(at::tensor({loop.rank, 3})).sum() * kRanks);
+    }
+    gradients.at(loop.rank) = table->weight.grad();
+  }));
+  for (const at::Tensor& each : gradients)
+    CHECK(each.equal(at::tensor({1.0, 1.0, 1.0, 3.0}).unsqueeze(1).expand({4, 2})));
 }
 
 TEST_CASE("a last search that fails gives a warning") {

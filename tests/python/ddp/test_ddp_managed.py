@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""robustify checks only the parameters that DDP manages, and ignores the default device."""
+"""Sparse gradients, the parameters that DDP does not manage, and the default device."""
 
 import pytest
 import torch
@@ -48,15 +48,50 @@ def test_sparse_embeddings_that_ddp_does_not_manage(rank, without, table):
     return ddp.module.last.weight.grad
 
 
-@on_ranks(1)
-def test_sparse_embeddings_that_ddp_manages():
+def train_words(rank, table, kind, is_robust):
+    """Only the first of a rank's two words has a gradient, and the third rank ends early."""
+    torch.manual_seed(3)
+    net = Words(table)
+    ddp = DistributedDataParallel(net)
+    robust = byzccl.robustify(ddp, verify_every=2) if is_robust else None
+    optimizers = [kind(net.words.parameters(), 0.1), torch.optim.SGD(net.last.parameters(), 0.1)]
+    with ddp.join():
+        for step in range(4 if rank == 2 else 6):
+            net.zero_grad()
+            words = torch.tensor([[(rank + step) % ROWS], [(rank + step - 3) % ROWS]])
+            ddp(words)[0].tanh().sum().backward()
+            assert net.words.weight.grad.is_sparse
+            for optimizer in optimizers:
+                optimizer.step()
+    return net, robust
+
+
+@pytest.mark.parametrize("table", [torch.nn.Embedding, table_in_bags])
+@pytest.mark.parametrize("kind", [torch.optim.SparseAdam, torch.optim.Adagrad, torch.optim.SGD])
+@on_ranks(3)
+def test_sparse_embeddings_train_as_under_plain_ddp(rank, table, kind):
+    (plain, _), (net, robust) = (train_words(rank, table, kind, x) for x in (False, True))
+    assert robust.report().d == ROWS * 4 + 4 * 2 + 2
+    torch.testing.assert_close(net.state_dict(), plain.state_dict())
+
+
+@pytest.mark.parametrize("damage", [float("nan"), 1e12])
+@on_ranks(3)
+def test_a_bad_sparse_gradient_is_left_out_and_named(rank, damage):
+    torch.manual_seed(3)
     net = Words()
     ddp = DistributedDataParallel(net)
-    with pytest.raises(byzccl.InvalidArgument, match=r"dense.*sparse=True: words\.weight"):
-        byzccl.ddp.robustify(ddp, "median")
-    net.words.requires_grad_(False)  # too late: the Reducer already manages it
-    with pytest.raises(byzccl.InvalidArgument, match="rebuild DDP"):
-        byzccl.ddp.robustify(ddp, "median")
+    robust = byzccl.robustify(ddp, "guarded_mean(f=1)")
+    if rank == 1:
+        net.words.weight.register_hook(lambda gradient: gradient * damage)
+    for _ in range(4):
+        net.zero_grad()
+        ddp(torch.tensor([rank])).sum().backward()
+    expected = torch.zeros(ROWS, 4)
+    expected[[0, 2]] = net.last.weight.sum(0) / 2
+    torch.testing.assert_close(net.words.weight.grad.to_dense(), expected)
+    (step,) = robust._hook.steps(3)
+    assert step.deviating_parameter == ("words.weight" if rank == 1 else "")
 
 
 @pytest.mark.parametrize("default", ["meta", "cuda"])

@@ -44,6 +44,13 @@ def autocasting(ddp, rank, step):
     loss.backward()
 
 
+def finalizing(ddp, rank, step):
+    ddp.require_manual_backward_finalization = True
+    once(ddp, rank, step)
+    ddp.finalize_backward()
+
+
+LAZY = {"lazy_bucket_allocation": True}
 UNUSED = {"find_unused_parameters": True}
 VIEW = {"gradient_as_bucket_view": True}
 STATIC = {"static_graph": True}
@@ -71,11 +78,17 @@ MODES = {
     "clipping": ({}, clipping, 1),
     "looking_in_between": ({}, looking_in_between, 1),
     "autocast": ({}, autocasting, 1),
+    "lazy": (LAZY, once, 1),
+    "lazy,bucket_view,no_sync": (LAZY | VIEW, accumulating, 1),
+    "batched_copy": ({"batched_grad_copy": True}, once, 1),
+    "manual_finalization": ({}, finalizing, 1),
 }
-
+NEWEST = ["lazy", "lazy,bucket_view,no_sync", "batched_copy", "manual_finalization"]
+NEEDS_NEWEST = pytest.mark.skipif(torch.__version__ < "2.16", reason="a mode of torch 2.16")
 
 RING = ["default", "two_dtypes", "static_graph"]  # Other modes do not depend on the algorithm.
-CASES = [(mode, "sharded") for mode in MODES] + [(mode, "ring") for mode in RING]
+CASES = [pytest.param(x, "sharded", marks=[NEEDS_NEWEST] if x in NEWEST else []) for x in MODES]
+CASES += [(mode, "ring") for mode in RING]
 
 
 @pytest.mark.quick("default-sharded")

@@ -78,6 +78,21 @@ def test_modes():
     on_gpus(2, body)
 
 
+def test_a_sparse_gradient():
+    def body(rank):
+        table = torch.nn.Embedding(5, 3, sparse=True).cuda()
+        model = DistributedDataParallel(table)
+        byzccl.ddp.robustify(model, "mean", timeout=SECONDS)
+        for _ in range(STEPS):
+            model.zero_grad()
+            model(torch.tensor([rank, 3]).cuda()).sum().backward()
+        return table.weight.grad.cpu()
+
+    for gradient in on_gpus(2, body):
+        assert gradient._indices().tolist() == [[0, 1, 3]]
+        assert gradient._values().tolist() == [[0.5] * 3, [0.5] * 3, [1.0] * 3]
+
+
 def test_no_step_waits_for_the_device():
     def body(rank):
         # DDP's own buffer broadcast over a Gloo group would synchronize.

@@ -35,9 +35,9 @@ def check(model: DistributedDataParallel) -> None:
         raise InvalidArgument("an optimizer in the backward pass needs the hook for itself")
     require(
         model,
-        """_assign_modules_buffers _build_params_for_reducer _comm_hooks _join_config _post_forward
-        _pre_forward _register_buffer_comm_hook reducer._get_zeros_like_grad_buckets
-        skip_all_reduce_unused_params torch.distributed:Logger._set_comm_hook_name""",
+        """_assign_modules_buffers _comm_hooks _join_config _post_forward _pre_forward
+        _register_buffer_comm_hook skip_all_reduce_unused_params
+        torch.distributed:Logger._set_comm_hook_name""",
     )
 
 
@@ -71,19 +71,6 @@ def root_of(model: DistributedDataParallel, holders: Iterable[torch.nn.Module]) 
 def parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
     """Returns those that DDP does not ignore, also if they are no longer in their modules."""
     return list(model._module_parameters)
-
-
-def reduced_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
-    """Returns those in the Reducer's buckets. Raises RuntimeError if a gradient is sparse."""
-    buckets = model.reducer._get_zeros_like_grad_buckets()
-    return [parameter for bucket in buckets for parameter in bucket.parameters()]
-
-
-def sparse_names(model: DistributedDataParallel) -> list[str]:
-    """Returns the names of the parameters whose gradients DDP expects to be sparse."""
-    parameters, are_sparse = model._build_params_for_reducer()
-    sparse = {id(p) for p, is_sparse in zip(parameters, are_sparse, strict=True) if is_sparse}
-    return [name for name, p in model.module.named_parameters() if id(p) in sparse]
 
 
 def sharding_of(parameter: torch.Tensor) -> Any:

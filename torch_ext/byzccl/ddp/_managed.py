@@ -6,6 +6,7 @@ from __future__ import annotations
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from byzccl import _C
 from byzccl._torch import ddp as torch_ddp
 from byzccl._training.refusals import unsupported
 from byzccl.ddp._copies import is_copy, is_robust
@@ -33,23 +34,8 @@ def check_alone(model: DistributedDataParallel) -> None:
 
 
 def managed_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
-    """Returns the parameters that DDP reduces: those neither ignored nor frozen when it was built.
-
-    Raises InvalidArgument if one of them has sparse gradients.
-    """
-    sparse = torch_ddp.sparse_names(model)
-    if sparse:
-        raise unsupported(
-            f"gradients must be dense, got an embedding with sparse=True: {', '.join(sparse)}"
-        )
-    try:
-        # Ask the Reducer, because ddp.parameters() also has parameters that it does not reduce.
-        return torch_ddp.reduced_parameters(model)
-    except RuntimeError as error:  # the Reducer cannot create zeros for sparse gradients
-        raise InvalidArgument(
-            "gradients must be dense: an embedding with sparse=True was frozen after DDP had been "
-            "built; rebuild DDP"
-        ) from error
+    """Returns the parameters that DDP reduces: those neither ignored nor frozen at its start."""
+    return _C.reduced_parameters(model.reducer)
 
 
 def managed_device(model: DistributedDataParallel) -> torch.device:

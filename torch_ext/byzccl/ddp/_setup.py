@@ -59,7 +59,7 @@ def robustify(
 
     - the hook would not see every gradient: the Python reducer, delayed all-reduce, DDP's mixed
       precision, an optimizer in the backward pass
-    - a gradient is sparse or on another device
+    - a gradient is on another device
     - the model has another hook
     - tensor parallelism has uneven shards or several meshes
     - `robust_buffers` is set and a buffer is sparse or quantized

@@ -17,6 +17,7 @@
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/ddp/bucket_gradients.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
@@ -202,6 +203,7 @@ void bind_reducer(py::module_& m) {
   bind_non_finite_gradients(m);
   m.def("advance_momentum", &advance_momentum, py::arg("last"), py::arg("gradient"),
         py::arg("beta"), py::arg("is_first"), NoGil());
+  m.def("reduced_parameters", &reduced_parameters, py::arg("reducer"));
   m.def("with_distances", &with_distances, py::arg("report"), py::arg("measured"));
 
   using Each = std::vector<std::int64_t>;

@@ -5,11 +5,21 @@
 
 #include <cstdint>
 #include <torch/csrc/distributed/c10d/comm.hpp>
+#include <torch/csrc/distributed/c10d/reducer.hpp>
 #include <vector>
 
 #include "torch_ext/csrc/common/as_real.hpp"
 
 namespace byzccl::torch {
+
+/// Returns the parameters whose gradients the Reducer passes to its hook. get_grad_buckets() fails
+/// for a bucket that has no buffer yet: a sparse one, or any with `lazy_bucket_allocation`.
+inline const std::vector<at::Tensor>& reduced_parameters(const c10d::Reducer& reducer) {
+  struct Derived : c10d::Reducer {
+    using Reducer::params_;
+  };
+  return reducer.*&Derived::params_;
+}
 
 /// Returns the view of the bucket's buffer for each parameter, with the shape of its as_real().
 /// The buffer of complex parameters is real, and GradBucket::getGradients() returns wrong parts of

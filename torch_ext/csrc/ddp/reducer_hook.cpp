@@ -35,10 +35,12 @@
 #include "torch_ext/csrc/common/completion_stream.hpp"
 #include "torch_ext/csrc/common/in_order.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
+#include "torch_ext/csrc/ddp/bucket_gradients.hpp"
 #include "torch_ext/csrc/ddp/joined_ranks.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/ddp/previous_outputs.hpp"
+#include "torch_ext/csrc/ddp/sparse_buckets.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watched_step.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
@@ -324,15 +326,6 @@ class LastLayout {
 };
 
 namespace {
-
-/// Counts the parameters whose gradients the Reducer passes to the hook.
-std::int64_t count_managed(const c10d::Reducer& reducer) {
-  std::int64_t count = 0;
-  for (const c10d::GradBucket& bucket : reducer.get_grad_buckets(/*return_zero_tensors=*/false)) {
-    count += static_cast<std::int64_t>(bucket.getParameters().size());
-  }
-  return count;
-}
 
 /// Replaces the bucket's gradients with their momentum; advance_momentum() has the formula.
 /// `momentum` keeps it in at least float32, so that small updates are not rounded away.
@@ -750,11 +743,11 @@ void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer) {
    public:
     using CppCommHookInterface::CppCommHookInterface;
     c10::intrusive_ptr<Future> runHook(c10d::GradBucket& bucket) override {
-      return state_->run(bucket);
+      return reduce_as_dense(bucket, [&](c10d::GradBucket& dense) { return state_->run(dense); });
     }
   };
   Impl* const impl = hook->impl_.get();
-  impl->managed_ = count_managed(reducer);
+  impl->managed_ = std::ssize(reduced_parameters(reducer));
   reducer.register_comm_hook(
       std::make_unique<Attached>(std::shared_ptr<Impl>(std::move(hook), impl)));
 }

@@ -36,6 +36,11 @@ std::vector<at::Tensor> with_elements(std::vector<at::Tensor> tensors) {
   return tensors;
 }
 
+at::Tensor dense_gradient(const at::Tensor& parameter) {
+  const at::Tensor& gradient = parameter.grad();
+  return gradient.defined() && gradient.is_sparse() ? gradient.to_dense() : gradient;
+}
+
 }  // namespace
 
 void OwnGradient::add(const c10d::GradBucket& bucket, BucketFuture done) {
@@ -51,7 +56,8 @@ void OwnGradient::add(const c10d::GradBucket& bucket, BucketFuture done) {
       options_.expects_outlier ? with_elements(gradients_of(bucket)) : std::vector<at::Tensor>();
   for (const at::Tensor& parameter : entry.parameters) {
     const at::Tensor& kept = parameter.grad();
-    if (kept.defined() && kept.is_alias_of(bucket.getBuffer())) entry.readable = false;
+    if (kept.defined() && !kept.is_sparse() && kept.is_alias_of(bucket.getBuffer()))
+      entry.readable = false;
   }
   if (options_.expects_outlier && !entry.readable) entry.norms = norms_of(gradients);
   if (options_.late) {
@@ -72,7 +78,7 @@ std::vector<bool> OwnGradient::find_finite(const Bucket& bucket) {
   }
   if (!bucket.sent) return finite;
   for (const at::Tensor& parameter : bucket.parameters) {
-    const at::Tensor& gradient = parameter.grad();
+    const at::Tensor gradient = dense_gradient(parameter);
     finite.push_back(!gradient.defined() || gradient.is_alias_of(bucket.sent->getBuffer()) ||
                      at::isfinite(gradient).all().item<bool>());
   }
@@ -107,7 +113,7 @@ at::Tensor OwnGradient::deviations(const Bucket& bucket) {
   std::vector<at::Tensor> distances;
   for (std::size_t i = 0; i < parts.size(); ++i) {
     const at::Tensor& part = parts[i];
-    const at::Tensor& kept = bucket.parameters[i].grad();
+    const at::Tensor kept = dense_gradient(bucket.parameters[i]);
     // The bucket has the parameter's memory order, which getGradients() does not show.
     const at::Tensor parameter = as_real(bucket.parameters[i]);
     const at::Tensor result = parameter.is_non_overlapping_and_dense()

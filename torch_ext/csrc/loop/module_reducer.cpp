@@ -83,6 +83,14 @@ const void* accumulator_of(const at::Tensor& parameter) {
   return ::torch::autograd::impl::try_get_grad_accumulator(parameter).get();
 }
 
+/// The Reducer needs dense gradients, which give the same updates under all optimizers of LibTorch.
+struct MakeDense final : ::torch::autograd::FunctionPreHook {
+  std::vector<at::Tensor> operator()(const std::vector<at::Tensor>& gradients) override {
+    const at::Tensor& own = gradients.front();
+    return {own.defined() && own.is_sparse() ? own.to_dense() : own};
+  }
+};
+
 /// Returns the tensors of the parameters that match a pattern, or whose module does.
 std::unordered_set<const void*> matching(const std::vector<std::string>& patterns,
                                          const NamedTensors& parameters) {
@@ -262,7 +270,7 @@ void ModuleReducer::continue_calls_at(std::int64_t call) {
 
 /// Returns nothing unless `order` has each managed parameter once, and one dtype in each bucket.
 std::optional<ModuleReducer::Buckets> ModuleReducer::buckets_in(const Order& order) const {
-  const std::vector<at::Tensor>& tensors = reducer_->parameters();
+  const std::vector<at::Tensor>& tensors = reduced_parameters(*reducer_);
   std::unordered_map<const void*, std::size_t> places;
   for (std::size_t i = 0; i < tensors.size(); ++i) places[tensors[i].unsafeGetTensorImpl()] = i;
   std::unordered_map<std::string, std::size_t> unplaced;
@@ -323,7 +331,12 @@ void ModuleReducer::make(const std::vector<at::Tensor>& tensors, Buckets buckets
   if (is_final) made->keep_order();
   reducer_ = made;
   for (Parameter& each : parameters_) {
-    each.accumulator = accumulator_of(each.tensor);
+    const void* const before = std::exchange(each.accumulator, accumulator_of(each.tensor));
+    const bool may_be_embedding = each.accumulator != nullptr && each.tensor.dim() == 2;
+    if (may_be_embedding && each.accumulator != before) {
+      ::torch::autograd::impl::grad_accumulator(each.tensor)
+          ->add_pre_hook(std::make_unique<MakeDense>());
+    }
     each.type = each.tensor.scalar_type();
     each.was_managed |= each.accumulator != nullptr;
   }

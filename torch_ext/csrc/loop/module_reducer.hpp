@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
+#include "torch_ext/csrc/ddp/bucket_gradients.hpp"
 
 namespace byzccl::torch {
 
@@ -36,7 +37,7 @@ class ModuleReducer {
   c10d::Reducer& get() const { return *reducer_; }
   /// The parameters of that Reducer. Tied ones appear once.
   NamedTensors managed() const;
-  const std::vector<at::Tensor>& tensors() const { return reducer_->parameters(); }
+  const std::vector<at::Tensor>& tensors() const { return reduced_parameters(*reducer_); }
   /// Whether it is one of the module's parameters.
   bool has(const at::Tensor& tensor) const {
     return addresses_.contains(tensor.unsafeGetTensorImpl());
@@ -77,7 +78,6 @@ class ModuleReducer {
   struct ReducerWithOrder : c10d::Reducer {
     using Reducer::Reducer;
     void keep_order() { has_rebuilt_bucket_ = true; }
-    const std::vector<at::Tensor>& parameters() const { return params_; }
   };
 
   struct Parameter {
