@@ -123,6 +123,17 @@ def test_other_rules_keep_their_definition_and_get_the_warning(
 
 
 @on_ranks(3, limit=120)
+def test_gradients_that_the_program_clears_before_each_update_get_no_warning():
+    job, said = Job(against="faults"), listen()
+    for _ in range(12):
+        job.net.factor = 0.0
+        assert job.gradients()["gate"].isnan().any()
+        job.net.factor = 1.0
+        job.train(1)
+    assert naming(said) == []
+
+
+@on_ranks(3, limit=120)
 def test_a_scaler_that_skips_for_ever_gets_the_name(rank):
     job, said = Job(rule="krum(f=0)"), listen()
     scaler, plain = torch.amp.GradScaler("cpu"), torch.amp.GradScaler.step

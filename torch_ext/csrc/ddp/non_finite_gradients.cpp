@@ -207,6 +207,8 @@ void NonFiniteGradients::count(const Tensors& parameters, const at::Tensor& is_n
     place->second = {parameters, is_non_finite.to(at::kLong)};
   } else {
     place->second.steps.add_(is_non_finite);
+    // A sum that is finite again was cleared, as a discriminator's is after its generator's pass.
+    if (sees_sums_) place->second.steps.mul_(is_non_finite);
   }
 }
 

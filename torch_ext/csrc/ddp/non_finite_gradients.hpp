@@ -32,6 +32,9 @@ class NonFiniteGradients {
   };
   using Tensors = std::vector<at::Tensor>;
 
+  /// @param sees_sums  whether a step reduces all that the gradients have accumulated, as in DDP
+  explicit NonFiniteGradients(bool sees_sums = false) : sees_sums_(sees_sums) {}
+
   /// Chooses the mode of a step that begins now. Call it on all ranks, because it ends a series of
   /// isolating steps with a small reduction, for which it waits.
   /// @param may_isolate  whether `rule` is that of a recipe
@@ -84,6 +87,7 @@ class NonFiniteGradients {
   void count(const Tensors& parameters, const at::Tensor& is_non_finite);
   Tensors take_most_affected();
 
+  const bool sees_sums_;
   std::atomic<Mode> mode_ = Mode::kOff;
   bool is_captured_ = false;
   bool restores_ = true;

@@ -621,7 +621,7 @@ class ReducerHook::Impl {
   const std::optional<at::ScalarType> compress_;
   const double beta_;  // This is the momentum factor; 0 turns momentum off.
   const std::optional<Rule> isolating_rule_;
-  NonFiniteGradients non_finite_;
+  NonFiniteGradients non_finite_{/*sees_sums=*/true};
   PreviousOutputs outputs_;
   PreviousOutputs momentum_;
   StepChoices choices_;
