@@ -146,6 +146,64 @@ def test_only_ruined_layers_return_and_other_buffers_are_left_alone():
     assert [each.item() for each in tracker.buffers()] == [10, 1e6, -math.inf]
 
 
+class Normalizer(nn.Module):
+    """It trains with the moments of all batches so far, as in reinforcement learning."""
+
+    def __init__(self):
+        super().__init__()
+        for name, value in ("running_mean", 0.0), ("running_var", 1.0), ("count", 0.0):
+            self.register_buffer(name, torch.full((6,), value))
+
+    def forward(self, x):
+        self.count += 1
+        self.running_mean = self.running_mean.lerp(x.mean(0), 1 / self.count)
+        self.running_var.lerp_(x.var(0), 1 / self.count)
+        return (x - self.running_mean) / self.running_var.sqrt()
+
+
+@pytest.mark.parametrize(("factor", "hidden"), [(200, 1), (1e9, 4)])
+def test_a_normalizer_trains_without_a_change_if_a_growth_lasts(factor, hidden):
+    guarded, plain = guarded_and_plain(Normalizer)
+    before = statistics(guarded)
+    for step in range(6):
+        assert torch.equal(guarded(factor * batch(step)), plain(factor * batch(step)))
+        assert torch.equal(statistics(guarded), before if step < hidden else statistics(plain))
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_normalizer_keeps_nothing_of_an_isolated_batch(fault):
+    guarded, _ = guarded_and_plain(Normalizer)
+    before = statistics(guarded)
+    guarded(FAULTS[fault](batch(50)))
+    assert torch.equal(statistics(guarded), before)
+    for step in range(3):
+        guarded(batch(step))
+        assert statistics(guarded).abs().max() < 2
+    assert not torch.equal(statistics(guarded), before)
+
+
+def test_a_load_ends_the_growth_of_a_normalizer():
+    guarded, plain = guarded_and_plain(Normalizer)
+    guarded(1e4 * batch(50))
+    plain(batch(50))
+    guarded.load_state_dict(plain.state_dict())
+    assert torch.equal(guarded(batch(51)), plain(batch(51)))
+
+
+@pytest.mark.parametrize("growing", [(0, 1, 2), (0,), (2,)], ids=str)
+@on_ranks(3)
+def test_a_rank_resumes_only_its_own_growth_and_only_with_rank_0(rank, growing):
+    ddp = DistributedDataParallel(nn.Sequential(Normalizer(), nn.Linear(6, 1)))
+    byzccl.robustify(ddp, "mean")
+    starts = []
+    ddp.module.register_forward_pre_hook(lambda net, _: starts.append(net[0].running_var.max()))
+    for step in range(SETTLED + 2):
+        factor = 200 if step == SETTLED and rank in growing else 1
+        ddp(factor * batch(step, rank)).sum().backward()
+    assert (starts[-1] > 100) == (rank in growing and 0 in growing)
+    assert statistics(ddp.module[0]).abs().max() < 2
+
+
 def test_the_number_of_operators_does_not_depend_on_the_layers():
     class Operators(TorchDispatchMode):
         count = 0

@@ -74,8 +74,12 @@ class RunningStatistics(Listener):
         if not self._layers:
             return
         if not has_pre_hook:
-            torch.nn.Module.register_forward_pre_hook(called, _Hook(self.before_pass), prepend=True)
+            torch.nn.Module.register_forward_pre_hook(called, _Hook(self._begin), prepend=True)
         torch.nn.Module.register_forward_hook(called, _Hook(self._after_pass))
+
+    def _begin(self) -> None:
+        self.before_pass()
+        self.after_broadcast()
 
     def before_pass(self) -> None:
         # Activation checkpointing repeats a pass during backward, and a probe restores the buffers.
@@ -86,6 +90,10 @@ class RunningStatistics(Listener):
         self._is_in_pass, self._thread = self._is_training(), threading.get_ident()
         if self._is_in_pass:
             self._core.remember(self._buffers())
+
+    def after_broadcast(self) -> None:
+        if self._is_in_pass and not is_in_backward() and not is_isolated():
+            self._core.resume_growth()
 
     def _after_pass(self) -> None:
         if self._is_in_pass and not is_isolated():

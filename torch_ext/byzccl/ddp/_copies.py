@@ -64,9 +64,11 @@ class _PreForward:
     A forward pre-hook is not enough: replicate() and a direct call of forward() skip those hooks.
     """
 
-    def __init__(self, model: DistributedDataParallel, before: _Before) -> None:
+    def __init__(
+        self, model: DistributedDataParallel, before: _Before, after: Callable[[], None]
+    ) -> None:
         self._model = weakref.ref(model)
-        self._before = before
+        self._before, self._after = before, after
 
     def __reduce__(self) -> tuple[object, tuple[object, ...]]:
         return partial, (_pre_forward_of_copy, self._model())
@@ -74,7 +76,9 @@ class _PreForward:
     @outside_compiler
     def __call__(self, /, *inputs: object, **keywords: object) -> object:
         self._before(inputs, keywords)
-        return torch_ddp.pre_forward(self._model(), *inputs, **keywords)  # type: ignore[arg-type]
+        moved = torch_ddp.pre_forward(self._model(), *inputs, **keywords)  # type: ignore[arg-type]
+        self._after()
+        return moved
 
 
 class Connection:
@@ -104,13 +108,15 @@ class Connection:
             torch_ddp.register_with_reducer(model, _refuse)
 
 
-def connect(model: DistributedDataParallel, before_forward: _Before) -> None:
+def connect(
+    model: DistributedDataParallel, before_forward: _Before, after_broadcast: Callable[[], None]
+) -> None:
     """Remembers that `model` is the one that was robustified.
 
     `before_forward` is called with the arguments of each of its forward passes, before that begins.
-    It lives as long as the model.
+    `after_broadcast` follows once DDP has prepared the pass. Both live as long as the model.
     """
-    torch_ddp.replace_pre_forward(model, _PreForward(model, before_forward))
+    torch_ddp.replace_pre_forward(model, _PreForward(model, before_forward, after_broadcast))
     model.register_forward_pre_hook(Connection(model))
     # Copies inherit this hook, and DDP registers it with their new Reducer.
     torch_ddp.set_comm_hooks(model, _refuse)

@@ -142,7 +142,7 @@ class Robust(_robust.Robust):
         self._job.describe(described.weak)
         self._job.monitor.add(self._guard)
         coverage.guard(model.reducer, managed, self._reductions)
-        connect(model, self._before_forward)
+        connect(model, self._before_forward, self._statistics.after_broadcast)
         torch_ddp.before_reduction_in_join(model, self._before_reduction_in_join)
 
     def _use_rule(self, rule: _C.Rule) -> None:

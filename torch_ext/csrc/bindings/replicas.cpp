@@ -134,6 +134,7 @@ void bind_running_statistics(py::module_& m) {
   py::class_<RunningStatistics>(m, "RunningStatistics")
       .def(py::init<>())
       .def("remember", &RunningStatistics::remember, py::arg("buffers"))
+      .def("resume_growth", &RunningStatistics::resume_growth)
       .def("undo_damage", &RunningStatistics::undo_damage, py::arg("buffers"),
            py::arg("may_have_loaded"))
       .def("take_news", &RunningStatistics::take_news)

@@ -11,6 +11,8 @@
 #include <cstddef>
 #include <limits>
 #include <map>
+#include <set>
+#include <utility>
 
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
@@ -22,12 +24,16 @@ struct StatisticsGroup {
   /// is unknown.
   std::vector<at::Tensor> tensors;
   bool has_pairs = false;
+  /// Whether a training pass may use the values, as a normalizer of observations does. BatchNorm,
+  /// which has a counter of batches, uses only those of the batch.
+  bool is_read = false;
 };
 
 namespace {
 
 constexpr std::string_view kMeanSuffix = "running_mean";
 constexpr std::string_view kVarianceSuffix = "running_var";
+constexpr std::string_view kCounterSuffix = "num_batches_tracked";
 /// The first updates move the statistics from their initial values to those of the data.
 constexpr std::int64_t kSettlingUpdates = 10;
 constexpr double kRuinousGrowth = 10;
@@ -65,7 +71,10 @@ bool have_same_type(const at::Tensor& one, const at::Tensor& other) {
 
 std::vector<StatisticsGroup> group_statistics(const RunningStatistics::Buffers& buffers) {
   std::map<std::string_view, std::pair<at::Tensor, at::Tensor>> layers;
+  std::set<std::string_view> counting;
   for (const auto& [name, buffer] : buffers) {
+    if (name.ends_with(kCounterSuffix))
+      counting.insert(std::string_view(name).substr(0, name.size() - kCounterSuffix.size()));
     if (!is_running_statistic(name) || !can_be_restored(buffer)) continue;
     const bool is_mean = name.ends_with(kMeanSuffix);
     const std::size_t length = name.size() - (is_mean ? kMeanSuffix : kVarianceSuffix).size();
@@ -73,19 +82,21 @@ std::vector<StatisticsGroup> group_statistics(const RunningStatistics::Buffers& 
     (is_mean ? mean : variance) = buffer;
   }
   std::vector<StatisticsGroup> groups;
-  const auto add = [&](const at::Tensor& statistic, bool has_pairs) {
+  const auto add = [&](const at::Tensor& statistic, bool has_pairs, bool is_read) {
     if (!statistic.defined()) return;
     auto group = std::ranges::find_if(groups, [&](const StatisticsGroup& each) {
-      return each.has_pairs == has_pairs && have_same_type(each.tensors.front(), statistic);
+      return each.has_pairs == has_pairs && each.is_read == is_read &&
+             have_same_type(each.tensors.front(), statistic);
     });
-    if (group == groups.end()) group = groups.insert(group, {{}, has_pairs});
+    if (group == groups.end()) group = groups.insert(group, {{}, has_pairs, is_read});
     group->tensors.push_back(statistic);
   };
   for (const auto& [prefix, layer] : layers) {
     const auto& [variance, mean] = layer;
     const bool is_pair = variance.defined() && mean.defined() && have_same_type(variance, mean);
-    add(variance, is_pair);
-    add(mean, is_pair);
+    const bool is_read = is_pair && !counting.contains(prefix);
+    add(variance, is_pair, is_read);
+    add(mean, is_pair, is_read);
   }
   return groups;
 }
@@ -97,6 +108,14 @@ at::Tensor concatenate(const StatisticsGroup& group) {
   for (const at::Tensor& each : group.tensors)
     flat.push_back(each.dim() == 1 ? each : each.flatten());
   return at::cat(flat);
+}
+
+/// The data has its own version, because autograd has saved the buffers and rejects a change.
+void overwrite(const StatisticsGroup& group, at::TensorList values) {
+  std::vector<at::Tensor> data;
+  data.reserve(group.tensors.size());
+  for (const at::Tensor& each : group.tensors) data.push_back(each.variable_data());
+  at::_foreach_copy_(data, values);
 }
 
 }  // namespace
@@ -127,11 +146,14 @@ class RunningStatistics::Layers {
     initial_.narrow(0, 0, 1).fill_(1);
     undone_ = at::zeros({}, integers);
     undone_on_host_ = kept_.is_cpu() ? undone_ : undone_.cpu().pin_memory();
+    if (!group.is_read) return;
+    const at::Tensor none = at::zeros({layers}, integers.dtype(at::kBool));
+    undone_growth_ = {kept_.clone(), kept_.clone(), none, none.clone()};
   }
 
   bool has_shapes_of(const StatisticsGroup& group) const {
     const auto sizes = [](const at::Tensor& each) { return each.sizes(); };
-    return group.has_pairs == has_pairs_ &&
+    return group.has_pairs == has_pairs_ && group.is_read == undone_growth_.has_value() &&
            std::ranges::equal(views_, group.tensors, {}, sizes, sizes);
   }
   bool fits(const StatisticsGroup& group) const {
@@ -155,23 +177,56 @@ class RunningStatistics::Layers {
     growth_.view(-1).fill_(kRuinousGrowth).masked_fill_(updates_ < kSettlingUpdates, kAbsurdGrowth);
   }
 
+  void resume_growth(const StatisticsGroup& group) {
+    if (!undone_growth_) return;
+    const auto& [start, grown, is_hidden, is_resumed] = *undone_growth_;
+    const at::Tensor now = concatenate(group);
+    // Other values come from a load, or from a rank whose statistics have not grown.
+    const at::Tensor is_same = scales_of((now != start).to(now.dtype())).eq(0).all(1);
+    is_resumed.copy_(is_hidden & is_same);
+    is_hidden.zero_();
+    start.copy_(now);
+    if (now.is_cpu() && !is_resumed.any().item<bool>()) return;
+    const at::Tensor resumed = at::where(is_resumed.index_select(0, layer_of_), grown, now);
+    overwrite(group, at::unflatten_dense_tensors(resumed, group.tensors));
+  }
+
   void undo_damage(const StatisticsGroup& group, bool limits_growth) {
     const at::Tensor now = concatenate(group);
-    const at::Tensor is_ruined = judge(scales_of(kept_), scales_of(now), limits_growth);
-    if (now.is_cpu() && !is_ruined.any().item<bool>()) {
+    const at::Tensor before = scales_of(kept_);
+    at::Tensor after = scales_of(now);
+    at::Tensor has_ended;
+    if (undone_growth_) {
+      const auto& [start, grown, is_hidden, is_resumed] = *undone_growth_;
+      has_ended = (after.amax(1) <= scales_of(grown).amax(1)).logical_and_(is_resumed);
+      after = at::where(has_ended.unsqueeze(1), before, after);
+      is_resumed.zero_();
+    }
+    const at::Tensor is_ruined = judge(before, after, limits_growth);
+    const at::Tensor is_restored = has_ended.defined() ? is_ruined | has_ended : is_ruined;
+    if (now.is_cpu() && !is_restored.any().item<bool>()) {
       kept_.copy_(now);
       return;
     }
+    if (undone_growth_) {
+      const auto& [start, grown, is_hidden, is_resumed] = *undone_growth_;
+      const at::Tensor has_grown = after.isfinite().all(1).logical_and_(is_ruined);
+      grown.copy_(at::where(has_grown.index_select(0, layer_of_), now, grown));
+      is_hidden.logical_or_(has_grown);
+    }
     undone_on_host_.copy_(undone_.add_(is_ruined.any()), /*non_blocking=*/true);
-    kept_.copy_(at::where(is_ruined.index_select(0, layer_of_), kept_, now));
-    // The data has its own version, because autograd has saved the buffers and rejects a change.
-    std::vector<at::Tensor> data;
-    data.reserve(views_.size());
-    for (const at::Tensor& each : group.tensors) data.push_back(each.variable_data());
-    at::_foreach_copy_(data, views_);
+    kept_.copy_(at::where(is_restored.index_select(0, layer_of_), kept_, now));
+    overwrite(group, views_);
   }
 
  private:
+  struct UndoneGrowth {
+    at::Tensor start;       ///< [elements] the values with which the last pass has begun
+    at::Tensor grown;       ///< [elements]
+    at::Tensor is_hidden;   ///< [layers] whether that pass has left `grown`, and was undone
+    at::Tensor is_resumed;  ///< [layers] whether this pass has begun with `grown`
+  };
+
   /// Returns each layer's largest standard deviation and mean, with infinity for NaN. A single
   /// channel says too little, because healthy ones fall silent and return.
   at::Tensor scales_of(const at::Tensor& flat) const {
@@ -218,6 +273,7 @@ class RunningStatistics::Layers {
   at::Tensor scales_;              // [layers, tensors of a layer] after the last pass
   at::Tensor undone_;              // the number of passes
   at::Tensor undone_on_host_;
+  std::optional<UndoneGrowth> undone_growth_;  // if the group is read
 };
 
 bool is_running_statistic(std::string_view name) {
@@ -244,14 +300,23 @@ bool RunningStatistics::follow(const std::vector<StatisticsGroup>& groups) {
 
 void RunningStatistics::remember(const Buffers& buffers) {
   const PlainOperators plain;
-  const std::vector<StatisticsGroup> groups = group_statistics(buffers);
+  remembered_.clear();
+  std::vector<StatisticsGroup> groups = group_statistics(buffers);
   if (!follow(groups)) return;
   for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].remember(groups[i]);
+  remembered_ = std::move(groups);
   note_stamps(buffers);
+}
+
+void RunningStatistics::resume_growth() {
+  const PlainOperators plain;
+  const std::vector<StatisticsGroup> groups = std::exchange(remembered_, {});
+  for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].resume_growth(groups[i]);
 }
 
 void RunningStatistics::undo_damage(const Buffers& buffers, bool may_have_loaded) {
   const PlainOperators plain;
+  remembered_.clear();
   const std::vector<StatisticsGroup> groups = group_statistics(buffers);
   if (!follow(groups)) return;
   const bool has_loaded = may_have_loaded && stamps_of(buffers, true) != statistics_;

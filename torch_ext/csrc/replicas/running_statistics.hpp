@@ -41,7 +41,11 @@ class RunningStatistics {
 
   /// Begins a pass, and copies the values to which undo_damage() returns.
   void remember(const Buffers& buffers);
-  /// Undoes the damage since the last call of either method. It may be repeated within a pass.
+  /// It may follow remember() directly before the pass, and so after DDP's broadcast. A layer that
+  /// trains with its statistics then gets back a growth that the last pass has lost. If this pass
+  /// does not continue that growth, it is undone too. So a lasting one costs the layer nothing.
+  void resume_growth();
+  /// Undoes the damage since its last call or that of remember(). It may be repeated within a pass.
   /// @param may_have_loaded  whether the program may have written the statistics in between. If it
   ///                         has, they may have any finite size.
   void undo_damage(const Buffers& buffers, bool may_have_loaded);
@@ -63,6 +67,7 @@ class RunningStatistics {
   void note_stamps(const Buffers& buffers);
 
   std::vector<Layers> groups_;
+  std::vector<StatisticsGroup> remembered_;  // for resume_growth()
   Stamps statistics_;
   Stamps others_;
   std::int64_t told_ = 0;
