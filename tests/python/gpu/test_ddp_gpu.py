@@ -86,11 +86,10 @@ def test_a_sparse_gradient():
         for _ in range(STEPS):
             model.zero_grad()
             model(torch.tensor([rank, 3]).cuda()).sum().backward()
-        return table.weight.grad.cpu()
+        assert table.weight.grad._indices().tolist() == [[0, 1, 3]]
+        assert table.weight.grad._values().tolist() == [[0.5] * 3, [0.5] * 3, [1.0] * 3]
 
-    for gradient in on_gpus(2, body):
-        assert gradient._indices().tolist() == [[0, 1, 3]]
-        assert gradient._values().tolist() == [[0.5] * 3, [0.5] * 3, [1.0] * 3]
+    on_gpus(2, body)
 
 
 def test_no_step_waits_for_the_device():

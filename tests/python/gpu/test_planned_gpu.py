@@ -106,10 +106,13 @@ def test_a_repeated_call_or_step_only_launches(path):
     on_gpus(N, body, nccl=True)
 
 
-def test_with_the_defaults_a_step_only_launches_and_undoes_ruined_statistics():
+@pytest.mark.parametrize("has_counter", [True, False])
+def test_with_the_defaults_a_step_only_launches_and_undoes_ruined_statistics(has_counter):
     def body(rank):
         torch.manual_seed(0)
         norm = torch.nn.BatchNorm1d(8)
+        if not has_counter:
+            norm.num_batches_tracked = None
         layers = torch.nn.Sequential(torch.nn.Linear(8, 8), norm, torch.nn.Linear(8, 1)).cuda()
         model = DistributedDataParallel(layers, broadcast_buffers=False)
         byzccl.robustify(model)
