@@ -75,6 +75,19 @@ def test_sparse_embeddings_train_as_under_plain_ddp(rank, table, kind):
     torch.testing.assert_close(net.state_dict(), plain.state_dict())
 
 
+@on_ranks(3)
+def test_check_replicas_compares_and_repairs_a_sparse_momentum(rank):
+    ddp = DistributedDataParallel(net := Words())
+    robust, optimizer = byzccl.robustify(ddp), torch.optim.SGD(net.parameters(), 0.1, 0.9)
+    ddp(torch.tensor([rank])).sum().backward()
+    optimizer.step()
+    momentum = optimizer.state[net.words.weight]["momentum_buffer"]
+    right = momentum.to_dense()
+    momentum.mul_(2 if rank == 1 else 1)
+    robust.check_replicas(optimizer)
+    assert momentum.is_sparse and torch.equal(momentum.to_dense(), right)
+
+
 @pytest.mark.parametrize("damage", [float("nan"), 1e12])
 @on_ranks(3)
 def test_a_bad_sparse_gradient_is_left_out_and_named(rank, damage):

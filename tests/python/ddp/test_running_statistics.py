@@ -161,12 +161,15 @@ class Normalizer(nn.Module):
         return (x - self.running_mean) / self.running_var.sqrt()
 
 
-@pytest.mark.parametrize(("factor", "hidden"), [(200, 1), (1e9, 4)])
-def test_a_normalizer_trains_without_a_change_if_a_growth_lasts(factor, hidden):
-    guarded, plain = guarded_and_plain(Normalizer)
+@pytest.mark.parametrize(("factor", "mean", "hidden"), [(200, 0, 1), (200, 1e4, 1), (1e9, 0, 4)])
+def test_a_normalizer_trains_without_a_change_if_a_growth_lasts(factor, mean, hidden):
+    guarded, plain = guarded_and_plain(Normalizer, steps=0)
+    for step, each in product(range(SETTLED), (guarded, plain)):
+        each(batch(step) + mean)
     before = statistics(guarded)
     for step in range(6):
-        assert torch.equal(guarded(factor * batch(step)), plain(factor * batch(step)))
+        x = factor * batch(step) + mean * (1 - step / 1000)
+        assert torch.equal(guarded(x), plain(x))
         assert torch.equal(statistics(guarded), before if step < hidden else statistics(plain))
 
 
@@ -182,9 +185,13 @@ def test_a_normalizer_keeps_nothing_of_an_isolated_batch(fault):
     assert not torch.equal(statistics(guarded), before)
 
 
-def test_a_load_ends_the_growth_of_a_normalizer():
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_load_ends_the_growth_of_a_normalizer(has_failed):
     guarded, plain = guarded_and_plain(Normalizer)
     guarded(1e4 * batch(50))
+    if has_failed:
+        with pytest.raises(AttributeError):
+            guarded(None)
     plain(batch(50))
     guarded.load_state_dict(plain.state_dict())
     assert torch.equal(guarded(batch(51)), plain(batch(51)))

@@ -284,8 +284,8 @@ def _has_values(gradients: list[torch.Tensor]) -> bool:
     """Returns whether any element is not zero. It uses no collective, and waits for the device."""
     if capture.is_capturing(gradients[0].device):
         return False
-    local = map(to_local, gradients)
-    return bool(torch.nn.utils.get_total_norm([g for g in local if not g.is_sparse], 1) != 0)
+    local = [g.coalesce().values() if g.is_sparse else g for g in map(to_local, gradients)]
+    return bool(torch.nn.utils.get_total_norm(local, 1) != 0)
 
 
 def warn_of_late_pass() -> None:

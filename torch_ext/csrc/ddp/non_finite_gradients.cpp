@@ -90,11 +90,11 @@ NonFiniteGradients::Mode NonFiniteGradients::begin_step(StepStatistics& statisti
   health::Step failures;
   for (const StepStatistics::Step& each : latest) failures.reports.push_back(&each->report);
   const bool has_failed = failures.has_failed(has_subgroups(communicator));
+  restores_ = !ballot.discards_non_finite;
   if (!may_isolate || !ballot.enforce) {
     steps_left_ = 0;
     return mode_ = has_failed ? Mode::kLook : Mode::kOff;
   }
-  restores_ = !ballot.discards_non_finite;
   // Only then have the ranks compared their decisions, so that all know the same broken vectors.
   const bool are_reports_equal = communicator.algorithm() == Algorithm::kSketched &&
                                  ballot.checks_result && !has_subgroups(communicator);
@@ -208,7 +208,7 @@ void NonFiniteGradients::count(const Tensors& parameters, const at::Tensor& is_n
   } else {
     place->second.steps.add_(is_non_finite);
     // A sum that is finite again was cleared, as a discriminator's is after its generator's pass.
-    if (sees_sums_) place->second.steps.mul_(is_non_finite);
+    if (sees_sums_ && restores_) place->second.steps.mul_(is_non_finite);
   }
 }
 

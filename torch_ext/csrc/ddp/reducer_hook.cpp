@@ -304,7 +304,7 @@ struct ReducerStep {
 
 /// The buckets of the last complete step. The Reducer cannot be asked for them, because it holds
 /// its mutex while it calls the hook. But it allocates new buffers whenever it rebuilds its
-/// buckets.
+/// buckets. The layout stays unknown if the first bucket is sparse or is allocated lazily.
 class LastLayout {
  public:
   void record(const ReducerStep& step) {

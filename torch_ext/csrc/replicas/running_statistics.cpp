@@ -198,7 +198,9 @@ class RunningStatistics::Layers {
     at::Tensor has_ended;
     if (undone_growth_) {
       const auto& [start, grown, is_hidden, is_resumed] = *undone_growth_;
-      has_ended = (after.amax(1) <= scales_of(grown).amax(1)).logical_and_(is_resumed);
+      if (!limits_growth) is_resumed.zero_();
+      const at::Tensor unit = units_of(before);
+      has_ended = (after.div(unit).amax(1) <= scales_of(grown).div_(unit).amax(1)) & is_resumed;
       after = at::where(has_ended.unsqueeze(1), before, after);
       is_resumed.zero_();
     }
@@ -237,12 +239,17 @@ class RunningStatistics::Layers {
     return scales;
   }
 
+  /// Returns the scales in whose multiples a growth is measured.
+  at::Tensor units_of(const at::Tensor& before) const {
+    // Statistics that the program has reset may return to their earlier scale at once.
+    const at::Tensor usual = at::maximum(before, scales_).clamp_min_(kLeastScale);
+    return at::maximum(usual, usual.narrow(1, 0, 1));
+  }
+
   /// Returns for each layer whether the update is undone.
   at::Tensor judge(const at::Tensor& before, const at::Tensor& after, bool limits_growth) {
     const at::Tensor is_broken = after.isinf().any(1) > before.isinf().any(1);
-    // Statistics that the program has reset may return to their earlier scale at once.
-    const at::Tensor usual = at::maximum(before, scales_).clamp_min_(kLeastScale);
-    const at::Tensor limit = at::maximum(usual, usual.narrow(1, 0, 1)).mul_(growth_);
+    const at::Tensor limit = units_of(before).mul_(growth_);
     const at::Tensor knows_data = (before != initial_).any(1);
     const at::Tensor has_grown = (after > limit).any(1).logical_and_(knows_data) > is_broken;
     if (!limits_growth) has_grown.zero_();

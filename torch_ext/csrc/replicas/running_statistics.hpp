@@ -43,7 +43,7 @@ class RunningStatistics {
   void remember(const Buffers& buffers);
   /// It may follow remember() directly before the pass, and so after DDP's broadcast. A layer that
   /// trains with its statistics then gets back a growth that the last pass has lost. If this pass
-  /// does not continue that growth, it is undone too. So a lasting one costs the layer nothing.
+  /// does not continue that growth, it is undone too.
   void resume_growth();
   /// Undoes the damage since its last call or that of remember(). It may be repeated within a pass.
   /// @param may_have_loaded  whether the program may have written the statistics in between. If it

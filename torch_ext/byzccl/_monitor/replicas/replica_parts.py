@@ -19,7 +19,7 @@ class Part(NamedTuple):
     name: str
     tensor: torch.Tensor
     put: Callable[[torch.Tensor], None] | None = None
-    """Writes the values back if the part consists of plain numbers."""
+    """Writes the values back if `tensor` stands for plain numbers or a sparse tensor."""
     is_buffer: bool = False
 
     def take(self, flat: torch.Tensor) -> None:
@@ -71,6 +71,18 @@ def _numbers(name: str, holder: MutableMapping[Any, Any], key: object) -> Part |
     return Part(name, torch.tensor(halves, dtype=torch.float64, device="cpu"), put)
 
 
+def _of_state(name: str, state: torch.Tensor) -> Part:
+    """SGD's momentum for a sparse gradient is sparse too."""
+    if not state.is_sparse:
+        return Part(name, dense_of(to_local(state.detach()), name))
+
+    def put(values: torch.Tensor) -> None:
+        with torch.no_grad():
+            state.copy_(values.view(state.shape).to_sparse(state.sparse_dim()))
+
+    return Part(name, state.detach().coalesce().to_dense(), put)
+
+
 def _of_mapping(
     holder: MutableMapping[Any, Any], whose: str, but: Set[str] = frozenset()
 ) -> Iterator[Part]:
@@ -78,8 +90,7 @@ def _of_mapping(
     for key in sorted(holder.keys() - but, key=str):
         for path, leaf in pytree.tree_leaves_with_path(holder[key]):
             if isinstance(leaf, torch.Tensor):
-                name = f"{key}{pytree.keystr(path)} of {whose}"
-                yield Part(name, dense_of(to_local(leaf.detach()), name))
+                yield _of_state(f"{key}{pytree.keystr(path)} of {whose}", leaf)
         if numbers := _numbers(f"{key} of {whose}", holder, key):
             yield numbers
 
