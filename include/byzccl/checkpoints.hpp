@@ -29,9 +29,10 @@ struct Checkpoint {
 
 struct CheckpointOptions {
   /// A glob below the folder, such as "step-*", that matches the checkpoints, which are files or
-  /// folders. By default, they are the files that end in .pt, .pth, .pth.tar, .ckpt or
-  /// .safetensors, and the folders with names such as checkpoint-500, step_500 or 500. A name that
-  /// ends in .new, .partial or .tmp counts as unfinished, unless the pattern ends in the same way.
+  /// folders. By default, they are those that the log has recorded, the files that end in .pt,
+  /// .pth, .pth.tar, .ckpt or .safetensors, and the folders with names such as checkpoint-500,
+  /// step_500 or 500. A name that ends in .new, .partial or .tmp counts as unfinished, unless the
+  /// pattern ends in the same way.
   std::optional<std::string> pattern = std::nullopt;
   /// Also accepts a checkpoint about which no check says anything, such as the last one of a
   /// healthy run. A job then loses no steps in an ordinary restart.

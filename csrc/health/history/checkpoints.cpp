@@ -141,10 +141,14 @@ std::set<Path> matches_of(const Path& folder, const std::string& pattern) {
   return matches;
 }
 
-std::set<Path> usual_names_in(const Path& folder) {
+std::set<Path> known_names_in(const Path& folder, const History& history) {
   std::set<Path> paths;
   for (const Path& path : std::filesystem::directory_iterator(folder)) {
-    if (has_usual_name(path)) paths.insert(path);
+    const auto has_name = [&](const Identity& each) {
+      return Path(each.path).filename() == path.filename();
+    };
+    if (has_usual_name(path) || std::ranges::any_of(history.identities(path), has_name))
+      paths.insert(path);
   }
   return paths;
 }
@@ -262,7 +266,8 @@ History::Judgement judge(const Found& found, const History& history) {
 std::vector<Found> find_all(const Path& folder, const std::optional<std::string>& pattern,
                             const History& history) {
   std::vector<Found> all;
-  for (const Path& path : pattern ? matches_of(folder, *pattern) : usual_names_in(folder)) {
+  for (const Path& path :
+       pattern ? matches_of(folder, *pattern) : known_names_in(folder, history)) {
     Found found{.path = path, .progress = progress_in(path.lexically_relative(folder).string())};
     if (status_of(path)) identify(found, folder, history);
     if (!found.times.empty()) all.push_back(std::move(found));

@@ -30,7 +30,7 @@ std::optional<Finding> Confirmation::defer(std::int64_t step, const ReplicaOutco
   step_ = step;
   nonce_ = outcome.nonce;
   has_tie_ = outcome.has(Difference::Kind::kTie);
-  if (is_beyond_rounding(last_unequal_)) return Failed{step};
+  if (is_beyond_rounding(last_unequal_)) return Failed{.step = step, .is_proof = was_damaged_};
   return NotCovered{.blocks = true};
 }
 
@@ -44,6 +44,11 @@ bool Confirmation::prefers(const ReplicaOutcome& later) {
 void Confirmation::end_wait() {
   is_waiting_ = false;
   since_.reset();
+}
+
+void Confirmation::note_accepted(const ReplicaOutcome& outcome) {
+  last_unequal_ = outcome.unequal;
+  was_damaged_ = outcome.has(Difference::Kind::kDamaged);
 }
 
 void Confirmation::after_load() {

@@ -33,14 +33,15 @@ class Confirmation {
   static constexpr std::int64_t kMostWaitingSteps = 256;
 
   /// Takes the outcome of a periodic check, which replaces any that waits. If it must wait too,
-  /// this returns the only finding for now, with which no step is clean.
+  /// this returns the only finding for now, with which no step is clean. It proves no more than the
+  /// last check did.
   /// @param can_confirm  whether the parameters were read in a pass, and an update can be seen
   std::optional<Finding> defer(std::int64_t step, const ReplicaOutcome& outcome, bool can_confirm);
   /// Takes the outcome after an update. Returns whether that one decides the check.
   bool prefers(const ReplicaOutcome& later);
   void end_wait();
   /// Takes each outcome that has decided a check.
-  void note_accepted(const ReplicaOutcome& outcome) { last_unequal_ = outcome.unequal; }
+  void note_accepted(const ReplicaOutcome& outcome);
   /// The model may have got other values.
   void after_load();
 
@@ -66,6 +67,7 @@ class Confirmation {
   bool is_perturbed_ = false;
   std::optional<std::int64_t> proved_at_;  // the last check that an update has decided
   Unequal last_unequal_;
+  bool was_damaged_ = false;  // in the same outcome
 };
 
 }  // namespace byzccl::health

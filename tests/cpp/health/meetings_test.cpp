@@ -54,10 +54,17 @@ TEST_CASE("a confirmed difference needs no new confirmation for 16 steps, or unt
   confirmation.note_accepted(tie);
   CHECK_FALSE(waits(confirmation, 25, tie));
   CHECK(waits(confirmation, 25, difference_in("b")));
-  CHECK(std::holds_alternative<Failed>(confirmation.defer(26, tie, true).value()));
+  CHECK_FALSE(std::get<Failed>(confirmation.defer(26, tie, true).value()).is_proof);
   confirmation.after_load();
   CHECK_FALSE(confirmation.is_waiting());
   CHECK(waits(confirmation, 11, tie));
+}
+
+TEST_CASE("a damaged replica stays proven while the next difference waits") {
+  Confirmation confirmation;
+  const ReplicaOutcome damage = damage_in({"a", "b"});
+  confirmation.note_accepted(damage);
+  CHECK(std::get<Failed>(confirmation.defer(100, damage, true).value()).is_proof);
 }
 
 TEST_CASE("a tie that appears only after the update does not replace the first outcome") {

@@ -254,13 +254,13 @@ DAMAGED_MODELS = [
     row("repair-against-attackers", ATTACKERS, SHIFTED_REPLICA),
     row(
         "split-replicas-stop-nothing",
-        CHECKS,
+        LOG,  # With the default period, each check confirms the split again.
         run(
-            23,
+            203,
             Event("shift_weight", 7, value=0.01),
-            Event("save", 17),
+            Event("save", 150),
             warnings={"replicas-split": ()},
-            clean=5,
+            clean=0,
             are_equal=False,
         ),
         saved="unchecked",

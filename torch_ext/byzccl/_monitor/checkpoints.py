@@ -66,9 +66,10 @@ def newest_clean_checkpoint(
         log: the file that all runs of the job were given as `log`. Its rotated parts and the logs
             of the job's other models are read too.
         pattern: a glob below `folder` that matches the checkpoints, which are files or folders. By
-            default, they are the files that end in .pt, .pth, .pth.tar, .ckpt or .safetensors, and
-            the folders with names such as checkpoint-500, step_500 or 500. A name that ends in
-            .new, .partial or .tmp counts as unfinished, unless the pattern ends in the same way.
+            default, they are those that the log has recorded, the files that end in .pt, .pth,
+            .pth.tar, .ckpt or .safetensors, and the folders with names such as checkpoint-500,
+            step_500 or 500. A name that ends in .new, .partial or .tmp counts as unfinished, unless
+            the pattern ends in the same way.
         allow_unchecked: also accepts a checkpoint about which no check says anything, such as the
             last one of a healthy run. A job then loses no steps in an ordinary restart.
     """
