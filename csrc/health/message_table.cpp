@@ -601,7 +601,8 @@ std::vector<Message> coverage_messages() {
       {.code = "statistics-restored",
        .seen = "a forward pass has made running statistics non-finite, or has multiplied their "
                "size (such passes on this rank so far: {count})",
-       .action = {"Those layers have got their previous statistics back"},
+       .action = {"Those layers have got their previous statistics back. A growth that other ranks "
+                  "have had too is then applied again"},
        .advice = {"Look for a bad sample in this rank's last batch"}},
       {.code = "model-not-searched",
        .seen = "the search of this rank's model before a save or at the end of the job has failed: "

@@ -186,11 +186,11 @@ TEST_CASE("running statistics return to their last medians, also after a load an
     CHECK(worker.buffers().slice(0, 0, -1).equal(before[worker.rank]));
 }
 
-TEST_CASE(
-    "a pass that ruins a rank's own running statistics is undone, unless nothing is enforced") {
+TEST_CASE("a pass that ruins running statistics is undone, unless it grows them on two ranks") {
   const double scale = GENERATE(1e4, std::nan(""));
   const bool enforce = GENERATE(true, false);
-  CAPTURE(scale, enforce);
+  const int bad_ranks = GENERATE(1, 2);
+  CAPTURE(scale, enforce, bad_ranks);
   std::vector<at::Tensor> before(3);
   const Workers workers = on_ranks(3, [&](Worker& worker) {
     DataParallelOptions options = worker.recipe(Threat::kFaults);
@@ -198,12 +198,13 @@ TEST_CASE(
     worker.start(options);
     worker.train(11);
     before[worker.rank] = worker.buffers().slice(0, 0, -1);
-    worker.train(1, worker.rank == 0 ? scale : 1);
+    worker.train(1, worker.rank < bad_ranks ? scale : 1);
   });
   check_no_error(workers);
+  const bool is_damage = bad_ranks == 1 || std::isnan(scale);
   for (const Worker& worker : workers) {
     const bool is_undone = worker.buffers().slice(0, 0, -1).equal(before[worker.rank]);
-    CHECK(is_undone == (enforce && worker.rank == 0));
+    CHECK(is_undone == (enforce && is_damage && worker.rank < bad_ranks));
   }
 }
 

@@ -208,7 +208,49 @@ def test_a_rank_resumes_only_its_own_growth_and_only_with_rank_0(rank, growing):
         factor = 200 if step == SETTLED and rank in growing else 1
         ddp(factor * batch(step, rank)).sum().backward()
     assert (starts[-1] > 100) == (rank in growing and 0 in growing)
-    assert statistics(ddp.module[0]).abs().max() < 2
+    assert (statistics(ddp.module[0]).abs().max() > 100) == (len(growing) > 1)
+
+
+def ranks_with_one_store(count):
+    store, norms = torch.distributed.HashStore(), [nn.BatchNorm1d(6) for _ in range(count)]
+    for norm in norms:
+        guard(norm, True, store)
+        for step in range(SETTLED):
+            norm(batch(step))
+    return norms
+
+
+def has_grown(norm):
+    return norm.state_dict()["running_var"].max() > 100
+
+
+@pytest.mark.parametrize(("passes", "stays"), [(0, True), (15, True), (17, False)])
+def test_a_growth_returns_if_another_rank_has_one_soon(passes, stays):
+    first, second, other = ranks_with_one_store(3)
+    first(1e4 * batch(50))
+    for step in range(passes):
+        first(batch(step))
+    assert not has_grown(first)
+    second(1e4 * batch(51))
+    assert [has_grown(each) for each in (first, second, other)] == [stays, stays, False]
+
+
+def test_neither_nan_nor_equal_statistics_nor_a_rank_s_own_growth_bring_a_growth_back():
+    first, synchronized, broken = ranks_with_one_store(3)
+    for step, norm in product((50, 51), (first, synchronized)):
+        norm(1e9 * batch(step))
+    broken(math.nan * batch(52))
+    assert all(statistics(x).max() < 2 and not has_grown(x) for x in (first, synchronized, broken))
+
+
+def test_a_growth_does_not_return_into_loaded_statistics():
+    first, second = ranks_with_one_store(2)
+    saved = copy.deepcopy(first.state_dict())
+    first(1e4 * batch(50))
+    first.load_state_dict(saved)
+    second(1e4 * batch(51))
+    first(batch(52))
+    assert not has_grown(first)
 
 
 def test_the_number_of_operators_does_not_depend_on_the_layers():
@@ -221,7 +263,7 @@ def test_the_number_of_operators_does_not_depend_on_the_layers():
 
     def count(layers):
         buffers = list(nn.Sequential(*map(nn.BatchNorm1d, [4] * layers)).named_buffers())
-        (core := byzccl._C.RunningStatistics()).remember(buffers)
+        (core := byzccl._C.RunningStatistics(None)).remember(buffers)
         buffers[0][1].fill_(math.nan)
         with Operators() as operators:
             core.undo_damage(buffers, may_have_loaded=False)
@@ -279,6 +321,21 @@ def check_training(rank, kind, faults=("nan", "huge", "nan")):
 @on_ranks(4)
 def test_a_bad_batch_on_rank_0_reaches_no_save_and_no_other_rank(rank, kind):
     check_training(rank, kind)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "checkpoint", "replicate", "fsdp", "hsdp"])
+@on_ranks(4)
+def test_a_growth_on_two_ranks_stays_as_without_the_guard(rank, kind):
+    (net, model, run), (plain, plain_model, run_plain) = wrapped(kind), wrapped(kind)
+    byzccl.robustify(model, "median")
+    byzccl.robustify(plain_model, "median", enforce=False)
+    for step in range(SETTLED + 3):
+        factor = 100 if step == SETTLED and rank in (0, 3) else 1
+        for each in run, run_plain:
+            each(factor * batch(step, rank)).sum().backward()
+        lost = 0.5 if kind == "checkpoint" and step >= SETTLED else 0  # one of its two updates
+        variance = net.state_dict()["norm.running_var"]
+        torch.testing.assert_close(variance, plain.norm.running_var, rtol=lost, atol=0)
 
 
 @on_ranks(3)

@@ -13,8 +13,10 @@ from collections.abc import Callable
 from functools import partial
 
 import torch
+from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
+from byzccl._collectives.store_meeting import timed
 from byzccl._messages import say
 from byzccl._monitor.optimizers import Listener, listen, parameters_of
 from byzccl._torch.autograd import is_in_backward
@@ -51,13 +53,13 @@ class _SaveHook(_Hook):
 class RunningStatistics(Listener):
     """The model keeps this object alive. It adds no hook to a model without such statistics."""
 
-    def __init__(self, root: torch.nn.Module, enforces: bool) -> None:
+    def __init__(self, root: torch.nn.Module, enforces: bool, store: Store | None) -> None:
         self._layers = [
             (f"{path}.", weakref.ref(module))
             for path, module in (root.named_modules() if enforces else ())
             if any(_C.is_running_statistic(name) for name, _ in module.named_buffers(recurse=False))
         ]
-        self._core = _C.RunningStatistics()
+        self._core = _C.RunningStatistics(None if store is None else timed(store))
         self._is_in_pass = False
         self._thread: int | None = None
         """That of the last pass. Any other might meet the statistics in the middle of an update."""
@@ -119,6 +121,8 @@ class RunningStatistics(Listener):
         buffers = self._buffers()
         if self._is_in_pass or self._core.has_run_again(buffers):
             self._undo_damage(buffers, may_have_loaded=True)
+        elif self._core.is_comparing():
+            self._core.compare_ranks(buffers)
 
     def _is_training(self) -> bool:
         return any(getattr(layer(), "training", False) for _, layer in self._layers)
@@ -134,6 +138,7 @@ class RunningStatistics(Listener):
         ]
 
 
-def guard(model: torch.nn.Module, enforces: bool) -> None:
-    """Guards the running statistics of a model that the program calls itself."""
-    RunningStatistics(model, enforces).follow(model)
+def guard(model: torch.nn.Module, enforces: bool, store: Store | None = None) -> None:
+    """Guards a model that the program calls itself. `store` is that of its ranks."""
+    keys = None if store is None else PrefixStore("statistics", store)
+    RunningStatistics(model, enforces, keys).follow(model)

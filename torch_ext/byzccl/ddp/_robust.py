@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.distributed import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
@@ -128,7 +129,8 @@ class Robust(_robust.Robust):
         self._torch_reducer = weakref.ref(model.reducer)
         self._first_buckets = FirstBuckets()
         self._coverage = coverage.Coverage([model.module, *described.holders])
-        self._statistics = RunningStatistics(model.module, step.enforce)
+        keys = PrefixStore("wrapped statistics", communicator.store)
+        self._statistics = RunningStatistics(model.module, step.enforce, keys)
         self._statistics.follow(model, has_pre_hook=True)
         self._replicas = Replicas(model, communicator, self._hook)
         self._use_vote(step)

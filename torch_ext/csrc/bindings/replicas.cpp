@@ -15,6 +15,7 @@
 #include "torch_ext/csrc/replicas/master_weights.hpp"
 #include "torch_ext/csrc/replicas/measurements.hpp"
 #include "torch_ext/csrc/replicas/running_statistics.hpp"
+#include "torch_ext/csrc/store/timed_store.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -132,11 +133,13 @@ void bind_running_statistics(py::module_& m) {
   using replicas::RunningStatistics;
   m.def("is_running_statistic", &replicas::is_running_statistic, py::arg("name"));
   py::class_<RunningStatistics>(m, "RunningStatistics")
-      .def(py::init<>())
+      .def(py::init<TimedStore*>(), py::arg("store"), py::keep_alive<1, 2>())
       .def("remember", &RunningStatistics::remember, py::arg("buffers"))
       .def("resume_growth", &RunningStatistics::resume_growth)
       .def("undo_damage", &RunningStatistics::undo_damage, py::arg("buffers"),
-           py::arg("may_have_loaded"))
+           py::arg("may_have_loaded"), NoGil())
+      .def("is_comparing", &RunningStatistics::is_comparing)
+      .def("compare_ranks", &RunningStatistics::compare_ranks, py::arg("buffers"), NoGil())
       .def("take_news", &RunningStatistics::take_news)
       .def("has_run_again", &RunningStatistics::has_run_again, py::arg("buffers"));
 }

@@ -41,8 +41,8 @@ class LoopJob {
   /// Returns the keys of this replica's ranks under a prefix.
   c10::intrusive_ptr<c10d::Store> store(const char* prefix) const;
   /// The same with a timeout for each request.
-  std::shared_ptr<TimedStore> timed_store(const char* prefix,
-                                          std::chrono::milliseconds limit) const;
+  std::shared_ptr<TimedStore> timed_store(
+      const char* prefix, std::chrono::milliseconds limit = std::chrono::seconds(5)) const;
   /// It asks the store once for each rank, or with `reads_all` once for all. Any thread may call
   /// it.
   health::Machine machine(int rank, bool reads_all);

@@ -31,7 +31,6 @@
 namespace byzccl::torch {
 namespace {
 
-constexpr std::chrono::seconds kMonitorStoreTimeout{5};
 constexpr std::chrono::seconds kMailTimeout{2};
 
 /// Returns whether the process is destroying its static objects, so that those of torch and CUDA
@@ -110,7 +109,7 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
   measuring.threshold = std::min(options.watch.threshold, std::numeric_limits<double>::max());
   replica.hook.measure(options.measure_every, measuring);
 
-  const std::shared_ptr<TimedStore> store = job.timed_store("monitor", kMonitorStoreTimeout);
+  const std::shared_ptr<TimedStore> store = job.timed_store("monitor");
   monitor_.reporter().connect(store, job.timed_store("mailbox", kMailTimeout), /*reads=*/false);
   const health::Settings& settings = job.settings();
   monitor_.preset(settings);

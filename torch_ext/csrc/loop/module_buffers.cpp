@@ -41,9 +41,12 @@ NamedTensors exchanged_data(const NamedTensors& buffers) {
 ModuleBuffers::ModuleBuffers(const NamedTensors& buffers,
                              const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                              std::shared_ptr<Communicator> communicator,
+                             std::shared_ptr<recovery::KeyStore> store,
                              const DataParallelOptions& options)
     : is_required_(options.robust_buffers.value_or(false)),
       enforces_(options.enforce),
+      store_(std::move(store)),
+      statistics_(store_.get()),
       medians_(/*resets=*/is_required_) {
   if (enforces_) statistics_.remember(buffers);
   const auto is_defined = [](const auto& each) { return each.second.defined(); };
@@ -79,6 +82,7 @@ void ModuleBuffers::check_capture() const {
 }
 
 void ModuleBuffers::exchange(const NamedTensors& buffers) {
+  statistics_.compare_ranks(buffers);
   if (!communicator_) return;
   const NamedTensors data = exchanged_data(buffers);
   if (data.empty()) return;

@@ -22,7 +22,8 @@ class ModuleBuffers {
   /// If the ranks of `communicator` vote together, it creates one in which each rank votes.
   /// @throws InvalidArgument if `robust_buffers` is true, and cannot be followed
   ModuleBuffers(const NamedTensors& buffers, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
-                std::shared_ptr<Communicator> communicator, const DataParallelOptions& options);
+                std::shared_ptr<Communicator> communicator,
+                std::shared_ptr<recovery::KeyStore> store, const DataParallelOptions& options);
 
   /// Undoes the forward passes since the last call in the layers whose statistics they have ruined.
   void undo_damage(const NamedTensors& buffers);
@@ -30,7 +31,8 @@ class ModuleBuffers {
   /// Call it before a CUDA graph captures a step, which then exchanges no buffers.
   /// @throws InvalidArgument if `robust_buffers` is true
   void check_capture() const;
-  /// Resets what this rank's batch has left non-finite, and replaces the buffers by their medians.
+  /// Gives back a growth that several ranks have had, resets what this rank's batch has left
+  /// non-finite, and replaces the buffers by their medians.
   /// @throws as Communicator's calls
   void exchange(const NamedTensors& buffers);
   /// Takes the present values as agreed, because they come from a checkpoint.
@@ -45,6 +47,7 @@ class ModuleBuffers {
 
   const bool is_required_;
   const bool enforces_;
+  const std::shared_ptr<recovery::KeyStore> store_;
   replicas::RunningStatistics statistics_;
   std::shared_ptr<Communicator> communicator_;  // It is null if each rank keeps its own buffers.
   replicas::BufferMedians medians_;

@@ -8,7 +8,9 @@
 #include <c10/core/impl/LocalDispatchKeySet.h>
 
 #include <algorithm>
+#include <bit>
 #include <cstddef>
+#include <exception>
 #include <limits>
 #include <map>
 #include <set>
@@ -43,6 +45,9 @@ constexpr double kAbsurdGrowth = 1000;
 constexpr std::int64_t kMostRefusals = 4;
 /// A growth within so many updates of another one recurs, and so belongs to the data.
 constexpr std::int64_t kUpdatesUntilIsolated = 1000;
+/// The ranks' hosts learn of a growth in one step within so many passes of each other.
+constexpr int kComparedPasses = 16;
+constexpr const char* kFirstGrowth = "first";
 constexpr double kInfinity = std::numeric_limits<double>::infinity();
 /// The variance of a layer without input decays to 0. Its return to the initial 1 is no damage.
 constexpr double kLeastScale = 1 / kRuinousGrowth;
@@ -101,6 +106,10 @@ std::vector<StatisticsGroup> group_statistics(const RunningStatistics::Buffers& 
   return groups;
 }
 
+bool is_captured(const StatisticsGroup& group) {
+  return is_capturing(group.tensors.front().device());
+}
+
 /// flatten_dense_tensors() would make a view of each tensor, which takes longer than the copy.
 at::Tensor concatenate(const StatisticsGroup& group) {
   std::vector<at::Tensor> flat;
@@ -127,7 +136,8 @@ class RunningStatistics::Layers {
   explicit Layers(const StatisticsGroup& group)
       : has_pairs_(group.has_pairs),
         kept_(concatenate(group)),
-        views_(at::unflatten_dense_tensors(kept_, group.tensors)) {
+        views_(at::unflatten_dense_tensors(kept_, group.tensors)),
+        grown_(kept_.clone()) {
     const at::TensorOptions integers = kept_.options().dtype(at::kLong);
     std::vector<at::Tensor> numbers;
     numbers.reserve(views_.size());
@@ -146,9 +156,8 @@ class RunningStatistics::Layers {
     initial_.narrow(0, 0, 1).fill_(1);
     undone_ = at::zeros({}, integers);
     undone_on_host_ = kept_.is_cpu() ? undone_ : undone_.cpu().pin_memory();
-    if (!group.is_read) return;
-    const at::Tensor none = at::zeros({layers}, integers.dtype(at::kBool));
-    undone_growth_ = {kept_.clone(), kept_.clone(), none, none.clone()};
+    may_return_ = at::zeros({layers}, integers.dtype(at::kBool));
+    if (group.is_read) undone_growth_ = {kept_.clone(), may_return_.clone(), may_return_.clone()};
   }
 
   bool has_shapes_of(const StatisticsGroup& group) const {
@@ -179,7 +188,7 @@ class RunningStatistics::Layers {
 
   void resume_growth(const StatisticsGroup& group) {
     if (!undone_growth_) return;
-    const auto& [start, grown, is_hidden, is_resumed] = *undone_growth_;
+    const auto& [start, is_hidden, is_resumed] = *undone_growth_;
     const at::Tensor now = concatenate(group);
     // Other values come from a load, or from a rank whose statistics have not grown.
     const at::Tensor is_same = scales_of((now != start).to(now.dtype())).eq(0).all(1);
@@ -187,7 +196,7 @@ class RunningStatistics::Layers {
     is_hidden.zero_();
     start.copy_(now);
     if (now.is_cpu() && !is_resumed.any().item<bool>()) return;
-    const at::Tensor resumed = at::where(is_resumed.index_select(0, layer_of_), grown, now);
+    const at::Tensor resumed = at::where(is_resumed.index_select(0, layer_of_), grown_, now);
     overwrite(group, at::unflatten_dense_tensors(resumed, group.tensors));
   }
 
@@ -197,36 +206,54 @@ class RunningStatistics::Layers {
     at::Tensor after = scales_of(now);
     at::Tensor has_ended;
     if (undone_growth_) {
-      const auto& [start, grown, is_hidden, is_resumed] = *undone_growth_;
+      const auto& [start, is_hidden, is_resumed] = *undone_growth_;
       if (!limits_growth) is_resumed.zero_();
       const at::Tensor unit = units_of(before);
-      has_ended = (after.div(unit).amax(1) <= scales_of(grown).div_(unit).amax(1)) & is_resumed;
+      has_ended = (after.div(unit).amax(1) <= scales_of(grown_).div_(unit).amax(1)) & is_resumed;
       after = at::where(has_ended.unsqueeze(1), before, after);
       is_resumed.zero_();
     }
-    const at::Tensor is_ruined = judge(before, after, limits_growth);
+    const at::Tensor is_broken = after.isinf().any(1) > before.isinf().any(1);
+    const at::Tensor is_ruined = judge(before, after, is_broken, limits_growth);
     const at::Tensor is_restored = has_ended.defined() ? is_ruined | has_ended : is_ruined;
     if (now.is_cpu() && !is_restored.any().item<bool>()) {
       kept_.copy_(now);
       return;
     }
-    if (undone_growth_) {
-      const auto& [start, grown, is_hidden, is_resumed] = *undone_growth_;
-      const at::Tensor has_grown = after.isfinite().all(1).logical_and_(is_ruined);
-      grown.copy_(at::where(has_grown.index_select(0, layer_of_), now, grown));
-      is_hidden.logical_or_(has_grown);
-    }
+    const at::Tensor has_grown = is_ruined > is_broken;
+    at::where_out(grown_, has_grown.index_select(0, layer_of_), now, grown_);
+    may_return_.logical_or_(has_grown);
+    if (undone_growth_) undone_growth_->is_hidden.logical_or_(has_grown);
     undone_on_host_.copy_(undone_.add_(is_ruined.any()), /*non_blocking=*/true);
     kept_.copy_(at::where(is_restored.index_select(0, layer_of_), kept_, now));
     overwrite(group, views_);
   }
 
+  /// Returns the sum of the values that may return, or 0 if none may. It waits for the device.
+  double sum_of_growth() {
+    may_return_.logical_and_(since_growth_ < kComparedPasses);  // Replays have run without a host.
+    return grown_.masked_select(may_return_.index_select(0, layer_of_))
+        .abs()
+        .sum(at::kDouble)
+        .item<double>();
+  }
+
+  void return_growth(const StatisticsGroup& group) {
+    const at::Tensor now = concatenate(group);
+    // Where the growth has lasted, later passes have already brought it back.
+    const at::Tensor is_lacking = scales_of(grown_).div_(units_of(scales_of(now))).amax(1) > 2;
+    at::where_out(kept_, (is_lacking & may_return_).index_select(0, layer_of_), grown_, now);
+    overwrite(group, views_);
+    forget_growth();
+  }
+
+  void forget_growth() { may_return_.zero_(); }
+
  private:
   struct UndoneGrowth {
     at::Tensor start;       ///< [elements] the values with which the last pass has begun
-    at::Tensor grown;       ///< [elements]
-    at::Tensor is_hidden;   ///< [layers] whether that pass has left `grown`, and was undone
-    at::Tensor is_resumed;  ///< [layers] whether this pass has begun with `grown`
+    at::Tensor is_hidden;   ///< [layers] whether that pass has left `grown_`, and was undone
+    at::Tensor is_resumed;  ///< [layers] whether this pass has begun with `grown_`
   };
 
   /// Returns each layer's largest standard deviation and mean, with infinity for NaN. A single
@@ -247,8 +274,8 @@ class RunningStatistics::Layers {
   }
 
   /// Returns for each layer whether the update is undone.
-  at::Tensor judge(const at::Tensor& before, const at::Tensor& after, bool limits_growth) {
-    const at::Tensor is_broken = after.isinf().any(1) > before.isinf().any(1);
+  at::Tensor judge(const at::Tensor& before, const at::Tensor& after, const at::Tensor& is_broken,
+                   bool limits_growth) {
     const at::Tensor limit = units_of(before).mul_(growth_);
     const at::Tensor knows_data = (before != initial_).any(1);
     const at::Tensor has_grown = (after > limit).any(1).logical_and_(knows_data) > is_broken;
@@ -270,6 +297,8 @@ class RunningStatistics::Layers {
   bool has_pairs_;
   at::Tensor kept_;                // [elements]
   std::vector<at::Tensor> views_;  // of `kept_`, one for each tensor
+  at::Tensor grown_;               // [elements] as each layer's last undone growth had left them
+  at::Tensor may_return_;          // [layers] whether that growth awaits the other ranks
   at::Tensor tensor_of_;           // [elements]
   at::Tensor layer_of_;            // [elements]
   at::Tensor updates_;             // [layers]; after a growth, it lacks one to be settled
@@ -287,15 +316,12 @@ bool is_running_statistic(std::string_view name) {
   return name.ends_with(kMeanSuffix) || name.ends_with(kVarianceSuffix);
 }
 
-RunningStatistics::RunningStatistics() = default;
+RunningStatistics::RunningStatistics(recovery::KeyStore* store) : store_(store) {}
 RunningStatistics::~RunningStatistics() = default;
 
 bool RunningStatistics::follow(const std::vector<StatisticsGroup>& groups) {
   if (std::ranges::equal(groups_, groups, &Layers::fits)) return true;
   // State that a graph creates would have no values until its first replay.
-  const auto is_captured = [](const StatisticsGroup& group) {
-    return is_capturing(group.tensors.front().device());
-  };
   if (std::ranges::any_of(groups, is_captured)) return false;
   std::vector<Layers> renewed(groups.begin(), groups.end());
   if (std::ranges::equal(groups_, groups, &Layers::has_shapes_of)) {
@@ -310,6 +336,8 @@ void RunningStatistics::remember(const Buffers& buffers) {
   remembered_.clear();
   std::vector<StatisticsGroup> groups = group_statistics(buffers);
   if (!follow(groups)) return;
+  note_load(buffers);
+  passes_left_ = std::max(passes_left_ - 1, 0);
   for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].remember(groups[i]);
   remembered_ = std::move(groups);
   note_stamps(buffers);
@@ -326,9 +354,59 @@ void RunningStatistics::undo_damage(const Buffers& buffers, bool may_have_loaded
   remembered_.clear();
   const std::vector<StatisticsGroup> groups = group_statistics(buffers);
   if (!follow(groups)) return;
-  const bool has_loaded = may_have_loaded && stamps_of(buffers, true) != statistics_;
+  const bool has_loaded = may_have_loaded && note_load(buffers);
   for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].undo_damage(groups[i], !has_loaded);
   note_stamps(buffers);
+  compare_ranks(buffers);
+}
+
+std::int64_t RunningStatistics::undone_in_all_groups() const {
+  std::int64_t undone = 0;
+  for (const Layers& each : groups_) undone += each.undone();
+  return undone;
+}
+
+bool RunningStatistics::is_comparing() const {
+  return store_ != nullptr && (undone_in_all_groups() != compared_ || !posted_.empty());
+}
+
+void RunningStatistics::compare_ranks(const Buffers& buffers) {
+  if (!is_comparing()) return;
+  const PlainOperators plain;
+  const std::vector<StatisticsGroup> groups = group_statistics(buffers);
+  if (std::ranges::any_of(groups, is_captured) || !follow(groups)) return;
+  note_load(buffers);
+  const std::int64_t undone = undone_in_all_groups();
+  try {
+    if (is_growth_shared(std::exchange(compared_, undone) != undone)) {
+      for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].return_growth(groups[i]);
+    }
+    if (passes_left_ > 0) return;
+    if (!posted_.empty()) store_->remove({kFirstGrowth});
+  } catch (const std::exception&) {  // Without a store, each growth counts as isolated.
+    passes_left_ = 0;
+  }
+  posted_.clear();
+  for (Layers& each : groups_) each.forget_growth();
+}
+
+/// The first rank puts the sum of its values under kFirstGrowth, and others answer under that sum.
+/// Ranks with the same values have had one growth, as under SyncBatchNorm.
+bool RunningStatistics::is_growth_shared(bool is_new) {
+  if (!is_new) return store_->has({posted_});
+  double sum = 0;
+  for (Layers& each : groups_) sum += each.sum_of_growth();
+  if (sum == 0) return false;
+  if (posted_.empty()) {
+    const std::string own = std::to_string(std::bit_cast<std::uint64_t>(sum));
+    if (const std::string first = store_->put_first(kFirstGrowth, own); first != own) {
+      store_->put(first, own);
+      return true;
+    }
+    posted_ = own;
+  }
+  passes_left_ = kComparedPasses;
+  return store_->has({posted_});
 }
 
 std::optional<std::int64_t> RunningStatistics::take_news() {
@@ -353,6 +431,12 @@ RunningStatistics::Stamps RunningStatistics::stamps_of(const Buffers& buffers, b
     }
   }
   return stamps;
+}
+
+bool RunningStatistics::note_load(const Buffers& buffers) {
+  if (stamps_of(buffers, true) == statistics_) return false;
+  for (Layers& each : groups_) each.forget_growth();
+  return true;
 }
 
 void RunningStatistics::note_stamps(const Buffers& buffers) {

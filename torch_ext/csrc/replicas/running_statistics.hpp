@@ -13,6 +13,8 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/store/key_store.hpp"
+
 namespace byzccl::torch::replicas {
 
 /// Whether the name is that of a running mean or variance, which is never infinite on purpose.
@@ -25,16 +27,19 @@ struct StatisticsGroup;
 /// A layer gets its previous values back if they were finite and no longer are. Once it has seen
 /// data, it also does if its largest standard deviation or mean has grown tenfold and beyond 1. In
 /// its first ten updates and after such a growth, that factor is 1,000. Only an isolated growth is
-/// undone: the fifth in a row stays, and so does one that recurs within 1,000 updates.
+/// undone: the fifth in a row stays, and so does one that recurs within 1,000 updates. One that
+/// several ranks have is given back.
 ///
-/// It neither communicates nor waits for a device, and its number of operators does not depend on
-/// the number of layers. A CUDA graph can capture it, and autograd does not see its writes.
+/// Until it has undone a pass, it neither communicates nor waits for a device. Its number of
+/// operators does not depend on the number of layers. A CUDA graph can capture it, and autograd
+/// does not see its writes.
 class RunningStatistics {
  public:
   /// They may include any other buffers. Statistics that are not plain, dense tensors are skipped.
   using Buffers = std::vector<std::pair<std::string, at::Tensor>>;
 
-  RunningStatistics();
+  /// @param store  one that only the guards of this model share, or null. It must outlive this.
+  explicit RunningStatistics(recovery::KeyStore* store);
   ~RunningStatistics();
   RunningStatistics(const RunningStatistics&) = delete;
   RunningStatistics& operator=(const RunningStatistics&) = delete;
@@ -49,6 +54,12 @@ class RunningStatistics {
   /// @param may_have_loaded  whether the program may have written the statistics in between. If it
   ///                         has, they may have any finite size.
   void undo_damage(const Buffers& buffers, bool may_have_loaded);
+  /// Gives an undone growth back if another rank has had one within 16 passes. undo_damage() calls
+  /// it. Call it again after the reduction, by which the other ranks have run their passes. It
+  /// waits for no rank, so on a GPU the growth may return some passes later.
+  void compare_ranks(const Buffers& buffers);
+  /// Whether that call would do anything.
+  bool is_comparing() const;
   /// Returns the number of undone passes so far, if it has grown and is due for the warning
   /// "statistics-restored". A pass counts only after the device has run it.
   std::optional<std::int64_t> take_news();
@@ -65,12 +76,21 @@ class RunningStatistics {
   bool follow(const std::vector<StatisticsGroup>& groups);
   static Stamps stamps_of(const Buffers& buffers, bool of_statistics);
   void note_stamps(const Buffers& buffers);
+  /// Returns whether the program has written the statistics, which no earlier growth may replace.
+  bool note_load(const Buffers& buffers);
+  std::int64_t undone_in_all_groups() const;
+  /// Returns whether another rank has posted a growth too. @throws as the store's calls
+  bool is_growth_shared(bool is_new);
 
+  recovery::KeyStore* const store_;
   std::vector<Layers> groups_;
   std::vector<StatisticsGroup> remembered_;  // for resume_growth()
   Stamps statistics_;
   Stamps others_;
   std::int64_t told_ = 0;
+  std::int64_t compared_ = 0;  // the undone passes of all groups that compare_ranks() has seen
+  std::string posted_;         // identifies the growth that this rank has posted first, if any
+  int passes_left_ = 0;        // in which the other ranks may post theirs
 };
 
 }  // namespace byzccl::torch::replicas
