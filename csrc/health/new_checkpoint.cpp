@@ -57,10 +57,11 @@ void replace(const Path& path, const Path& by) {
 }
 
 void record(Reporter& reporter, const Path& path, const std::vector<Identity::Content>& contents,
-            std::int64_t step, double began) {
+            std::int64_t step, double began, bool is_beside = false) {
   if (contents.empty()) return;
-  reporter.write_from_any_rank(
-      "saved", {{"path", path.string()}, {"step", step}, {"began", began}, {"contents", contents}});
+  Json entry{{"path", path.string()}, {"step", step}, {"began", began}, {"contents", contents}};
+  if (is_beside) entry["beside"] = true;
+  reporter.write_from_any_rank("saved", entry);
 }
 
 }  // namespace saving
@@ -75,7 +76,8 @@ std::filesystem::path NewCheckpoint::unfinished(const std::filesystem::path& pat
 NewCheckpoint::NewCheckpoint(Reporter& reporter, const std::filesystem::path& path,
                              std::int64_t step)
     : reporter_(reporter),
-      folder_(unfinished(path).parent_path()),
+      given_(unfinished(path)),
+      folder_(given_.parent_path()),
       step_(step),
       began_(unix_time()) {
   const std::filesystem::path whole = saving::named(path);
@@ -105,6 +107,7 @@ void NewCheckpoint::finish() {
                                                    {});
   BYZCCL_CHECK(!written.empty(), "nothing was written to the path for the new checkpoint, in ",
                folder_.string());
+  const bool has_given = std::ranges::contains(written, given_);  // A library may add a suffix.
   is_moving_ = true;
   for (const std::filesystem::path& each : written) {
     const std::filesystem::path path = folder_.parent_path() / each.filename();
@@ -114,7 +117,7 @@ void NewCheckpoint::finish() {
       for (const std::filesystem::path& file : files) File(file, File::Mode::kRead).sync();
       contents = main_contents(each, files);
     });
-    saving::record(reporter_, path, contents, step_, began_);
+    saving::record(reporter_, path, contents, step_, began_, has_given && each != given_);
     reporter_.block([&] { saving::replace(path, each); });
   }
   is_moving_ = false;

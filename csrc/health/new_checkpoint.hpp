@@ -37,6 +37,7 @@ class NewCheckpoint {
 
  private:
   Reporter& reporter_;
+  const std::filesystem::path given_;  // to the program
   const std::filesystem::path folder_;
   const std::int64_t step_;
   const double began_;

@@ -211,7 +211,8 @@ void Verdicts::distrust(const std::string& source, const Distrusted& found) {
   if (is_kept || finds_shards()) return take_damage(source, {found.step, notice});
   // The other ranks' checks vouch for a job in which all such gradients are excluded.
   const bool is_excluded = found.identified.size() == found.ranks.size();
-  record_.note(source, is_excluded ? Evidence(Passed{found.step}) : Evidence(Failed{found.step}));
+  const Failed doubt{.step = found.step, .is_proof = false};  // It stops nothing.
+  record_.note(source, is_excluded ? Evidence(Passed{found.step}) : Evidence(doubt));
 }
 
 void Verdicts::take_wrong_result(const WrongResult& wrong) {

@@ -144,10 +144,7 @@ std::set<Path> matches_of(const Path& folder, const std::string& pattern) {
 std::set<Path> known_names_in(const Path& folder, const History& history) {
   std::set<Path> paths;
   for (const Path& path : std::filesystem::directory_iterator(folder)) {
-    const auto has_name = [&](const Identity& each) {
-      return Path(each.path).filename() == path.filename();
-    };
-    if (has_usual_name(path) || std::ranges::any_of(history.identities(path), has_name))
+    if (has_usual_name(path) || (history.has_saved(path.filename()) && !is_unfinished(path)))
       paths.insert(path);
   }
   return paths;

@@ -229,6 +229,8 @@ std::optional<std::size_t> History::add(std::size_t log, const Json& entry) {
 void History::add_save(const Json& entry, std::optional<std::size_t> run) {
   try {
     auto identity = entry.get<Identity>();
+    if (!logged::is_true(field(entry, "beside")))
+      saved_names_.insert(std::filesystem::path(identity.path).filename());
     identities_[base_name(identity.path)].push_back(std::move(identity));
   } catch (const Json::exception&) {
     throw MalformedEntry("a value is missing or invalid");

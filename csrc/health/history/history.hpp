@@ -62,6 +62,8 @@ class History {
   Judgement judge(double saved) const;
   /// Returns the recorded checkpoints with the same base_name(), the oldest first.
   std::span<const Identity> identities(const std::filesystem::path& checkpoint) const;
+  /// Whether a checkpoint had that file name. Files that were saved beside one do not count.
+  bool has_saved(const std::string& name) const { return saved_names_.contains(name); }
   /// If the run at that time records its checkpoints, returns the time of its last entry.
   std::optional<double> recorded_until(double time) const;
   /// Whether a start or a load lies between these times, so that the steps may have gone back.
@@ -99,7 +101,7 @@ class History {
   /// All of its state, for a Summary.
   auto members(this auto& self) {
     return std::tie(self.runs_, self.logs_, self.starts_, self.releases_, self.identities_,
-                    self.last_attempt_);
+                    self.saved_names_, self.last_attempt_);
   }
 
  private:
@@ -144,6 +146,7 @@ class History {
   std::multimap<double, std::size_t> starts_;                // the runs, by the time of their start
   std::map<Machine, double> releases_;                       // the time of the last one
   std::map<std::string, std::vector<Identity>> identities_;  // by base_name()
+  std::set<std::string> saved_names_;
   Json last_attempt_;
 };
 

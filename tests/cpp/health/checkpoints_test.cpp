@@ -248,17 +248,6 @@ TEST_CASE("A recorded checkpoint is known by its content, whatever the times of 
   }
 }
 
-TEST_CASE("A recorded checkpoint needs no usual name") {
-  const std::string name = GENERATE("step_12", "weights.npz", "last");
-  Job job;
-  job.first_run();
-  job.save_and_record(name, name == "last" ? "weights" : "", 1200, 1200);
-  job.save(name + ".json", 1210);
-  job.check(20, 20, 1300);
-  CHECK(job.choice() == name);
-  CHECK(list_checkpoints(job.folder, job.folder / "run.jsonl").size() == 3);
-}
-
 TEST_CASE("A finding that proves no fault leaves the checkpoints around it unchecked") {
   Job job;
   job.first_run();

@@ -6,6 +6,7 @@ import io
 import math
 from contextlib import nullcontext
 from itertools import product
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -211,10 +212,10 @@ def test_a_rank_resumes_only_its_own_growth_and_only_with_rank_0(rank, growing):
     assert (statistics(ddp.module[0]).abs().max() > 100) == (len(growing) > 1)
 
 
-def ranks_with_one_store(count):
-    store, norms = torch.distributed.HashStore(), [nn.BatchNorm1d(6) for _ in range(count)]
-    for norm in norms:
-        guard(norm, True, store)
+def ranks_of_voters(*voters):
+    store, norms = torch.distributed.HashStore(), [nn.BatchNorm1d(6) for _ in voters]
+    for norm, voter in zip(norms, voters, strict=True):
+        guard(norm, True, SimpleNamespace(store=store, own=voter))
         for step in range(SETTLED):
             norm(batch(step))
     return norms
@@ -224,27 +225,30 @@ def has_grown(norm):
     return norm.state_dict()["running_var"].max() > 100
 
 
-@pytest.mark.parametrize(("passes", "stays"), [(0, True), (15, True), (17, False)])
-def test_a_growth_returns_if_another_rank_has_one_soon(passes, stays):
-    first, second, other = ranks_with_one_store(3)
+@pytest.mark.parametrize(("lead", "returns"), [(0, True), (15, True), (16, False)])
+def test_a_growth_of_two_ranks_returns_also_to_one_that_is_ahead(lead, returns):
+    first, second, other = ranks_of_voters(0, 1, 2)
     first(1e4 * batch(50))
-    for step in range(passes):
+    for step in range(lead):
         first(batch(step))
     assert not has_grown(first)
     second(1e4 * batch(51))
-    assert [has_grown(each) for each in (first, second, other)] == [stays, stays, False]
+    assert [has_grown(each) for each in (first, second, other)] == [returns, True, False]
 
 
-def test_neither_nan_nor_equal_statistics_nor_a_rank_s_own_growth_bring_a_growth_back():
-    first, synchronized, broken = ranks_with_one_store(3)
-    for step, norm in product((50, 51), (first, synchronized)):
-        norm(1e9 * batch(step))
+def test_no_growth_returns_for_nan_equal_statistics_one_voter_or_another_pass():
+    first, synchronized, of_same_voter, broken, later = norms = ranks_of_voters(0, 1, 0, 2, 3)
+    for norm in first, synchronized:
+        norm(1e9 * batch(50))
+    later(batch(50))
+    later(1e9 * batch(51))
     broken(math.nan * batch(52))
-    assert all(statistics(x).max() < 2 and not has_grown(x) for x in (first, synchronized, broken))
+    of_same_voter(1e9 * batch(53))
+    assert all(not has_grown(each) and statistics(each).max() < 2 for each in norms)
 
 
 def test_a_growth_does_not_return_into_loaded_statistics():
-    first, second = ranks_with_one_store(2)
+    first, second = ranks_of_voters(0, 1)
     saved = copy.deepcopy(first.state_dict())
     first(1e4 * batch(50))
     first.load_state_dict(saved)
@@ -263,7 +267,7 @@ def test_the_number_of_operators_does_not_depend_on_the_layers():
 
     def count(layers):
         buffers = list(nn.Sequential(*map(nn.BatchNorm1d, [4] * layers)).named_buffers())
-        (core := byzccl._C.RunningStatistics(None)).remember(buffers)
+        (core := byzccl._C.RunningStatistics(None, 0)).remember(buffers)
         buffers[0][1].fill_(math.nan)
         with Operators() as operators:
             core.undo_damage(buffers, may_have_loaded=False)

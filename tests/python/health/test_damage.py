@@ -205,12 +205,14 @@ def test_a_faulty_device_stops_only_a_sharded_job_and_stays_distrusted(rank, kin
 def test_an_observer_distrusts_a_listed_host_until_it_is_released(tmp_path):
     (hosts := tmp_path / "hosts").write_text(byzccl._base.machine.node_name())
     optimizer = torch.optim.SGD((net := torch.nn.Linear(4, 4)).parameters())
-    with byzccl.verify(2, exclude_file=hosts) as verifier:
+    with byzccl.verify(2, exclude_file=hosts, log=(log := tmp_path / "run.jsonl")) as verifier:
         for expected in -1, 10:
             for _ in range(6):
                 net(torch.ones(4)).sum().backward()
                 optimizer.step()
             assert clean_step(verifier) == expected
+            torch.save(net.state_dict(), saved := tmp_path / f"{expected}.pt")
+            assert byzccl.newest_clean_checkpoint(tmp_path, log, allow_unchecked=True) == saved
             verifier.release(0)
         with pytest.raises(byzccl.InvalidArgument, match="rank 1"):
             verifier.release(1)

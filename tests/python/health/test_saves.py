@@ -252,6 +252,18 @@ def test_a_safe_save_keeps_the_checkpoint_after_damage_and_errors(rank, tmp_path
         job.robust.watch.close()
 
 
+@on_ranks(N)
+def test_a_safe_save_of_any_name_is_found_but_no_file_beside_it(rank, tmp_path):
+    job = Job(log=(log := tmp_path / "run.jsonl"))
+    for name, suffixes in ("step_3", ("", ".sha256")), ("weights", (".npz",)), ("9.tmp", ("",)):
+        with job.train(3).robust.saving(tmp_path / name, all_ranks=True) as new:
+            for suffix in suffixes if rank == 0 else ():
+                new.with_name(name + suffix).write_text(name)
+    job.robust.watch.close()
+    found = [each.path.name for each in byzccl.list_checkpoints(tmp_path, log)]
+    assert found == ["weights.npz", "step_3"]
+
+
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
 @on_ranks(N)
 def test_folders_that_all_ranks_save_keep_their_order_in_a_copy(rank, wrapper, tmp_path):

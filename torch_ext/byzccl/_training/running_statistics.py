@@ -13,10 +13,11 @@ from collections.abc import Callable
 from functools import partial
 
 import torch
-from torch.distributed import PrefixStore, Store
+from torch.distributed import PrefixStore
 
 from byzccl import _C
 from byzccl._collectives.store_meeting import timed
+from byzccl._collectives.voters import Voters
 from byzccl._messages import say
 from byzccl._monitor.optimizers import Listener, listen, parameters_of
 from byzccl._torch.autograd import is_in_backward
@@ -53,13 +54,17 @@ class _SaveHook(_Hook):
 class RunningStatistics(Listener):
     """The model keeps this object alive. It adds no hook to a model without such statistics."""
 
-    def __init__(self, root: torch.nn.Module, enforces: bool, store: Store | None) -> None:
+    def __init__(
+        self, root: torch.nn.Module, enforces: bool, voters: Voters | None, name: str
+    ) -> None:
+        """`name` tells the guards of one model apart."""
         self._layers = [
             (f"{path}.", weakref.ref(module))
             for path, module in (root.named_modules() if enforces else ())
             if any(_C.is_running_statistic(name) for name, _ in module.named_buffers(recurse=False))
         ]
-        self._core = _C.RunningStatistics(None if store is None else timed(store))
+        store = timed(PrefixStore(f"statistics/{name}", voters.store)) if voters else None
+        self._core = _C.RunningStatistics(store, voters.own if voters else 0)
         self._is_in_pass = False
         self._thread: int | None = None
         """That of the last pass. Any other might meet the statistics in the middle of an update."""
@@ -104,6 +109,8 @@ class RunningStatistics(Listener):
 
     def _undo_damage(self, buffers: list[tuple[str, torch.Tensor]], may_have_loaded: bool) -> None:
         self._core.undo_damage(buffers, may_have_loaded)
+        if self._core.is_comparing():
+            self._core.compare_ranks(buffers)
         if count := self._core.take_news():
             say("statistics-restored", count=count)
 
@@ -138,7 +145,6 @@ class RunningStatistics(Listener):
         ]
 
 
-def guard(model: torch.nn.Module, enforces: bool, store: Store | None = None) -> None:
-    """Guards a model that the program calls itself. `store` is that of its ranks."""
-    keys = None if store is None else PrefixStore("statistics", store)
-    RunningStatistics(model, enforces, keys).follow(model)
+def guard(model: torch.nn.Module, enforces: bool, voters: Voters | None = None) -> None:
+    """Guards the running statistics of a model that the program calls itself."""
+    RunningStatistics(model, enforces, voters, "root").follow(model)

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.distributed import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
@@ -129,14 +128,13 @@ class Robust(_robust.Robust):
         self._torch_reducer = weakref.ref(model.reducer)
         self._first_buckets = FirstBuckets()
         self._coverage = coverage.Coverage([model.module, *described.holders])
-        keys = PrefixStore("wrapped statistics", communicator.store)
-        self._statistics = RunningStatistics(model.module, step.enforce, keys)
-        self._statistics.follow(model, has_pre_hook=True)
         self._replicas = Replicas(model, communicator, self._hook)
         self._use_vote(step)
         torch_ddp.log_hook_name(model, "byzccl")
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
+        self._statistics = RunningStatistics(model.module, step.enforce, voters, "wrapped")
+        self._statistics.follow(model, has_pre_hook=True)
         self._begin_job(self._hook, voters)
         self._non_finite.append(self._hook.non_finite_gradients)
         self._job.read_error = self._hook.error

@@ -133,11 +133,11 @@ void bind_running_statistics(py::module_& m) {
   using replicas::RunningStatistics;
   m.def("is_running_statistic", &replicas::is_running_statistic, py::arg("name"));
   py::class_<RunningStatistics>(m, "RunningStatistics")
-      .def(py::init<TimedStore*>(), py::arg("store"), py::keep_alive<1, 2>())
+      .def(py::init<TimedStore*, int>(), py::arg("store"), py::arg("voter"), py::keep_alive<1, 2>())
       .def("remember", &RunningStatistics::remember, py::arg("buffers"))
       .def("resume_growth", &RunningStatistics::resume_growth)
       .def("undo_damage", &RunningStatistics::undo_damage, py::arg("buffers"),
-           py::arg("may_have_loaded"), NoGil())
+           py::arg("may_have_loaded"))
       .def("is_comparing", &RunningStatistics::is_comparing)
       .def("compare_ranks", &RunningStatistics::compare_ranks, py::arg("buffers"), NoGil())
       .def("take_news", &RunningStatistics::take_news)

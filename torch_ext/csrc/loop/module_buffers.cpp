@@ -46,7 +46,8 @@ ModuleBuffers::ModuleBuffers(const NamedTensors& buffers,
     : is_required_(options.robust_buffers.value_or(false)),
       enforces_(options.enforce),
       store_(std::move(store)),
-      statistics_(store_.get()),
+      statistics_(store_.get(), communicator->rank() / communicator->options().ranks_per_voter /
+                                    communicator->options().parts),
       medians_(/*resets=*/is_required_) {
   if (enforces_) statistics_.remember(buffers);
   const auto is_defined = [](const auto& each) { return each.second.defined(); };
@@ -74,6 +75,7 @@ ModuleBuffers::ModuleBuffers(const NamedTensors& buffers,
 void ModuleBuffers::undo_damage(const NamedTensors& buffers) {
   if (!enforces_) return;
   statistics_.undo_damage(buffers, /*may_have_loaded=*/true);
+  statistics_.compare_ranks(buffers);
   statistics_.remember(buffers);  // A module of LibTorch has no hook for the start of a pass.
 }
 

@@ -9,6 +9,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <byzccl/error.hpp>
 #include <cstddef>
 #include <exception>
 #include <limits>
@@ -45,9 +46,10 @@ constexpr double kAbsurdGrowth = 1000;
 constexpr std::int64_t kMostRefusals = 4;
 /// A growth within so many updates of another one recurs, and so belongs to the data.
 constexpr std::int64_t kUpdatesUntilIsolated = 1000;
-/// The ranks' hosts learn of a growth in one step within so many passes of each other.
-constexpr int kComparedPasses = 16;
-constexpr const char* kFirstGrowth = "first";
+/// The hosts of GPUs learn of a growth late. After so many updates, it no longer returns.
+constexpr int kUpdatesUntilStale = 16;
+/// A step has up to three calls of compare_ranks().
+constexpr int kMostPolls = 3 * kUpdatesUntilStale;
 constexpr double kInfinity = std::numeric_limits<double>::infinity();
 /// The variance of a layer without input decays to 0. Its return to the initial 1 is no damage.
 constexpr double kLeastScale = 1 / kRuinousGrowth;
@@ -156,8 +158,10 @@ class RunningStatistics::Layers {
     initial_.narrow(0, 0, 1).fill_(1);
     undone_ = at::zeros({}, integers);
     undone_on_host_ = kept_.is_cpu() ? undone_ : undone_.cpu().pin_memory();
-    may_return_ = at::zeros({layers}, integers.dtype(at::kBool));
-    if (group.is_read) undone_growth_ = {kept_.clone(), may_return_.clone(), may_return_.clone()};
+    grown_in_ = at::zeros({layers}, integers);
+    if (!group.is_read) return;
+    const at::Tensor none = at::zeros({layers}, integers.dtype(at::kBool));
+    undone_growth_ = {kept_.clone(), none, none.clone()};
   }
 
   bool has_shapes_of(const StatisticsGroup& group) const {
@@ -200,7 +204,7 @@ class RunningStatistics::Layers {
     overwrite(group, at::unflatten_dense_tensors(resumed, group.tensors));
   }
 
-  void undo_damage(const StatisticsGroup& group, bool limits_growth) {
+  void undo_damage(const StatisticsGroup& group, bool limits_growth, std::int64_t pass) {
     const at::Tensor now = concatenate(group);
     const at::Tensor before = scales_of(kept_);
     at::Tensor after = scales_of(now);
@@ -222,32 +226,31 @@ class RunningStatistics::Layers {
     }
     const at::Tensor has_grown = is_ruined > is_broken;
     at::where_out(grown_, has_grown.index_select(0, layer_of_), now, grown_);
-    may_return_.logical_or_(has_grown);
+    grown_in_.masked_fill_(has_grown, is_captured(group) ? 0 : pass);  // Replays are not counted.
     if (undone_growth_) undone_growth_->is_hidden.logical_or_(has_grown);
     undone_on_host_.copy_(undone_.add_(is_ruined.any()), /*non_blocking=*/true);
     kept_.copy_(at::where(is_restored.index_select(0, layer_of_), kept_, now));
     overwrite(group, views_);
   }
 
-  /// Returns the sum of the values that may return, or 0 if none may. It waits for the device.
-  double sum_of_growth() {
-    may_return_.logical_and_(since_growth_ < kComparedPasses);  // Replays have run without a host.
-    return grown_.masked_select(may_return_.index_select(0, layer_of_))
-        .abs()
-        .sum(at::kDouble)
-        .item<double>();
+  /// These two wait for the device. The first returns 0 if no growth may return.
+  std::int64_t last_growth() const { return grown_in_.max().item<std::int64_t>(); }
+  double sum_of_growth(std::int64_t pass) const {
+    const at::Tensor values = grown_.masked_select(grown_in_.eq(pass).index_select(0, layer_of_));
+    return values.sum(at::kDouble).item<double>();
   }
 
-  void return_growth(const StatisticsGroup& group) {
+  void return_growth(const StatisticsGroup& group, std::int64_t pass) {
     const at::Tensor now = concatenate(group);
     // Where the growth has lasted, later passes have already brought it back.
     const at::Tensor is_lacking = scales_of(grown_).div_(units_of(scales_of(now))).amax(1) > 2;
-    at::where_out(kept_, (is_lacking & may_return_).index_select(0, layer_of_), grown_, now);
+    const at::Tensor returns =
+        is_lacking & grown_in_.eq(pass) & since_growth_.lt(kUpdatesUntilStale);
+    at::where_out(kept_, returns.index_select(0, layer_of_), grown_, now);
     overwrite(group, views_);
-    forget_growth();
   }
 
-  void forget_growth() { may_return_.zero_(); }
+  void forget_growth() { grown_in_.zero_(); }
 
  private:
   struct UndoneGrowth {
@@ -298,7 +301,7 @@ class RunningStatistics::Layers {
   at::Tensor kept_;                // [elements]
   std::vector<at::Tensor> views_;  // of `kept_`, one for each tensor
   at::Tensor grown_;               // [elements] as each layer's last undone growth had left them
-  at::Tensor may_return_;          // [layers] whether that growth awaits the other ranks
+  at::Tensor grown_in_;            // [layers] the pass of that growth, or 0 if it may not return
   at::Tensor tensor_of_;           // [elements]
   at::Tensor layer_of_;            // [elements]
   at::Tensor updates_;             // [layers]; after a growth, it lacks one to be settled
@@ -316,7 +319,8 @@ bool is_running_statistic(std::string_view name) {
   return name.ends_with(kMeanSuffix) || name.ends_with(kVarianceSuffix);
 }
 
-RunningStatistics::RunningStatistics(recovery::KeyStore* store) : store_(store) {}
+RunningStatistics::RunningStatistics(recovery::KeyStore* store, int voter)
+    : store_(store), voter_(voter) {}
 RunningStatistics::~RunningStatistics() = default;
 
 bool RunningStatistics::follow(const std::vector<StatisticsGroup>& groups) {
@@ -333,11 +337,11 @@ bool RunningStatistics::follow(const std::vector<StatisticsGroup>& groups) {
 
 void RunningStatistics::remember(const Buffers& buffers) {
   const PlainOperators plain;
+  ++passes_;
   remembered_.clear();
   std::vector<StatisticsGroup> groups = group_statistics(buffers);
   if (!follow(groups)) return;
   note_load(buffers);
-  passes_left_ = std::max(passes_left_ - 1, 0);
   for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].remember(groups[i]);
   remembered_ = std::move(groups);
   note_stamps(buffers);
@@ -355,9 +359,9 @@ void RunningStatistics::undo_damage(const Buffers& buffers, bool may_have_loaded
   const std::vector<StatisticsGroup> groups = group_statistics(buffers);
   if (!follow(groups)) return;
   const bool has_loaded = may_have_loaded && note_load(buffers);
-  for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].undo_damage(groups[i], !has_loaded);
+  for (std::size_t i = 0; i < groups.size(); ++i)
+    groups_[i].undo_damage(groups[i], !has_loaded, passes_);
   note_stamps(buffers);
-  compare_ranks(buffers);
 }
 
 std::int64_t RunningStatistics::undone_in_all_groups() const {
@@ -367,7 +371,7 @@ std::int64_t RunningStatistics::undone_in_all_groups() const {
 }
 
 bool RunningStatistics::is_comparing() const {
-  return store_ != nullptr && (undone_in_all_groups() != compared_ || !posted_.empty());
+  return store_ != nullptr && (undone_in_all_groups() != compared_ || polls_left_ > 0);
 }
 
 void RunningStatistics::compare_ranks(const Buffers& buffers) {
@@ -378,35 +382,32 @@ void RunningStatistics::compare_ranks(const Buffers& buffers) {
   note_load(buffers);
   const std::int64_t undone = undone_in_all_groups();
   try {
-    if (is_growth_shared(std::exchange(compared_, undone) != undone)) {
-      for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].return_growth(groups[i]);
-    }
-    if (passes_left_ > 0) return;
-    if (!posted_.empty()) store_->remove({kFirstGrowth});
+    if (std::exchange(compared_, undone) != undone) post_growth();
+    if (polls_left_ == 0) return;
+    --polls_left_;
+    if (!store_->has({concat(posted_pass_, "/shared")})) return;
   } catch (const std::exception&) {  // Without a store, each growth counts as isolated.
-    passes_left_ = 0;
+    polls_left_ = 0;
+    return;
   }
-  posted_.clear();
-  for (Layers& each : groups_) each.forget_growth();
+  polls_left_ = 0;
+  for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].return_growth(groups[i], posted_pass_);
 }
 
-/// The first rank puts the sum of its values under kFirstGrowth, and others answer under that sum.
 /// Ranks with the same values have had one growth, as under SyncBatchNorm.
-bool RunningStatistics::is_growth_shared(bool is_new) {
-  if (!is_new) return store_->has({posted_});
+void RunningStatistics::post_growth() {
+  std::int64_t pass = 0;
+  for (const Layers& each : groups_) pass = std::max(pass, each.last_growth());
+  if (pass == 0) return;
   double sum = 0;
-  for (Layers& each : groups_) sum += each.sum_of_growth();
-  if (sum == 0) return false;
-  if (posted_.empty()) {
-    const std::string own = std::to_string(std::bit_cast<std::uint64_t>(sum));
-    if (const std::string first = store_->put_first(kFirstGrowth, own); first != own) {
-      store_->put(first, own);
-      return true;
-    }
-    posted_ = own;
-  }
-  passes_left_ = kComparedPasses;
-  return store_->has({posted_});
+  for (const Layers& each : groups_) sum += each.sum_of_growth(pass);
+  const std::string voter = concat(voter_, " ");
+  const std::string values = concat(" ", std::bit_cast<std::uint64_t>(sum));
+  const std::string first = store_->put_first(concat(pass), voter + values);
+  if (!first.starts_with(voter) && !first.ends_with(values))
+    store_->put(concat(pass, "/shared"), voter);
+  posted_pass_ = pass;
+  polls_left_ = kMostPolls;
 }
 
 std::optional<std::int64_t> RunningStatistics::take_news() {

@@ -39,7 +39,8 @@ class RunningStatistics {
   using Buffers = std::vector<std::pair<std::string, at::Tensor>>;
 
   /// @param store  one that only the guards of this model share, or null. It must outlive this.
-  explicit RunningStatistics(recovery::KeyStore* store);
+  /// @param voter  this rank's. The ranks of one voter may share a batch, so they count as one.
+  RunningStatistics(recovery::KeyStore* store, int voter);
   ~RunningStatistics();
   RunningStatistics(const RunningStatistics&) = delete;
   RunningStatistics& operator=(const RunningStatistics&) = delete;
@@ -54,9 +55,9 @@ class RunningStatistics {
   /// @param may_have_loaded  whether the program may have written the statistics in between. If it
   ///                         has, they may have any finite size.
   void undo_damage(const Buffers& buffers, bool may_have_loaded);
-  /// Gives an undone growth back if another rank has had one within 16 passes. undo_damage() calls
-  /// it. Call it again after the reduction, by which the other ranks have run their passes. It
-  /// waits for no rank, so on a GPU the growth may return some passes later.
+  /// Gives an undone growth back if another voter has had one in its pass of the same number. Call
+  /// it after undo_damage(), and again after the reduction, by which the other ranks have run their
+  /// passes. It waits for no rank, so on a GPU the growth may return some passes later.
   void compare_ranks(const Buffers& buffers);
   /// Whether that call would do anything.
   bool is_comparing() const;
@@ -79,18 +80,20 @@ class RunningStatistics {
   /// Returns whether the program has written the statistics, which no earlier growth may replace.
   bool note_load(const Buffers& buffers);
   std::int64_t undone_in_all_groups() const;
-  /// Returns whether another rank has posted a growth too. @throws as the store's calls
-  bool is_growth_shared(bool is_new);
+  /// Posts the last growth, if there is one. @throws as the store's calls
+  void post_growth();
 
   recovery::KeyStore* const store_;
+  const int voter_;
   std::vector<Layers> groups_;
   std::vector<StatisticsGroup> remembered_;  // for resume_growth()
   Stamps statistics_;
   Stamps others_;
   std::int64_t told_ = 0;
   std::int64_t compared_ = 0;  // the undone passes of all groups that compare_ranks() has seen
-  std::string posted_;         // identifies the growth that this rank has posted first, if any
-  int passes_left_ = 0;        // in which the other ranks may post theirs
+  std::int64_t passes_ = 0;
+  std::int64_t posted_pass_ = 0;
+  int polls_left_ = 0;  // for another voter's growth in that pass
 };
 
 }  // namespace byzccl::torch::replicas
