@@ -118,7 +118,7 @@ def test_with_the_defaults_a_step_only_launches_and_undoes_ruined_statistics(has
         byzccl.robustify(model)
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         torch.manual_seed(1 + rank)
-        batches = list(torch.randn(20, 64, 8).cuda())
+        batches = list(torch.randn(24, 64, 8).cuda())
 
         def step():
             optimizer.zero_grad()
@@ -133,6 +133,12 @@ def test_with_the_defaults_a_step_only_launches_and_undoes_ruined_statistics(has
         batches[-1].mul_(torch.nan if rank == 0 else 1)
         only_launches("defaults", step, reads=True)
         assert torch.equal(norm.running_var, before) == (rank == 0)
+        batches[-1].mul_(1e5 if rank < 2 else 1)
+        for _ in range(3):  # The hosts learn late that two ranks have had a growth.
+            step()
+            torch.cuda.synchronize()
+            dist.barrier()
+        assert (norm.running_var.max() > 1e6) == (rank < 2)
 
     on_gpus(N, body, nccl=True)
 
