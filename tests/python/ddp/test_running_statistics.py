@@ -209,7 +209,8 @@ def test_a_rank_resumes_only_its_own_growth_and_only_with_rank_0(rank, growing):
         factor = 200 if step == SETTLED and rank in growing else 1
         ddp(factor * batch(step, rank)).sum().backward()
     assert (starts[-1] > 100) == (rank in growing and 0 in growing)
-    assert (statistics(ddp.module[0]).abs().max() > 100) == (len(growing) > 1)
+    largest = statistics(ddp.module[0]).abs().max()
+    assert largest > 100 if len(growing) > 1 else largest < 2
 
 
 def ranks_of_voters(*voters):
