@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <byzccl/rules/select.hpp>
 #include <limits>
+#include <type_traits>
 
 #include "kernels/device/block.cuh"
 #include "kernels/device/elements.cuh"
@@ -76,7 +77,12 @@ __device__ void measure_square(const Summaries& summaries, int top, int left, do
   const int i = top + pair / kSide;
   const int j = left + pair % kSide;
   if (thread % kLanes != 0 || i >= j || j >= summaries.count) return;
-  measures[rules::pair_index(i, j, summaries.count)] = add_in_order(shared.lanes[pair], kLanes, 1);
+  sum = add_in_order(shared.lanes[pair], kLanes, 1);
+  if constexpr (std::is_same_v<C, float>) {
+    if (!rules::is_finite(sum))
+      sum = rules::wide_distance(summary_of<C>(summaries, i), summary_of<C>(summaries, j));
+  }
+  measures[rules::pair_index(i, j, summaries.count)] = sum;
 }
 
 /// Block 0 writes the norms and ends the check. The others share the upper triangle of D.
@@ -174,6 +180,7 @@ __device__ __forceinline__ void decide_by_rule(const rules::BucketDecision& job,
     __syncthreads();
   }
   plan.kind = kind_of<R>;  // The plan has this kind already, but not as a compile-time constant.
+  plan.has_wide_distances = job.plan.has_wide_distances;
   if (plan.ranks > 0) {
     rules::select_by_distance(SortingTeam<kDecideThreads>{}, plan, {D, job.dtype}, decision,
                               all + 2 * std::int64_t{n + 1} * n);

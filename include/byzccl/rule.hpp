@@ -231,9 +231,10 @@ struct Plan {
 
   /// The rule's error bound holds for any range of columns, so it may decide per bucket.
   bool separable = false;
-  bool scales_outliers = false;   ///< W need not add up to 1, because outliers are scaled down
-  bool pulls_outliers = false;    ///< outliers are pulled toward the mean of the other rows
-  bool keeps_finite_row = false;  ///< if only one of two rows is finite, it is the result
+  bool scales_outliers = false;     ///< W need not add up to 1, because outliers are scaled down
+  bool pulls_outliers = false;      ///< outliers are pulled toward the mean of the other rows
+  bool keeps_finite_row = false;    ///< if only one of two rows is finite, it is the result
+  bool has_wide_distances = false;  ///< distances that overflow float32 are measured in float64
 
   /// If it is set, kernels read the step from this device memory, and `step` is not used. Each
   /// replay of a CUDA graph then draws new buckets.

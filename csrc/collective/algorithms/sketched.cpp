@@ -69,6 +69,7 @@ class Sketched final : public Reduction {
         of_voters_(byzccl::plan(Rule(), plan.ranks)),
         sum_(tools.vectors, tools.device),
         sum_checks_(*this, sum_) {
+    plan_.has_wide_distances = decides_per_bucket() && !plan.has_pre_aggregations();
     if (compares_all_ranks()) sum_.use_nodes(ranks_per_node(tools.headers));
   }
 
@@ -85,7 +86,7 @@ class Sketched final : public Reduction {
 
   /// On a device, the usual rules take a shorter way than the general pipeline.
   bool takes_measures() const override {
-    return tools_.device.enqueues() && decides_per_bucket() && !plan_.has_pre_aggregations();
+    return tools_.device.enqueues() && plan_.has_wide_distances;
   }
 
   void use_summaries(const CheckTable& summaries) override { given_ = summaries; }
@@ -289,11 +290,24 @@ class Sketched final : public Reduction {
       device.norms(plan_, rows, kTile, sums);
     } else {
       device.pairwise_distances(plan_, decision, rows, kTile, sums);
+      if (plan_.has_wide_distances && dtype == DType::kFloat32) widen_distances(sketches, sums);
     }
     const std::vector<const void*> norms = values_from(add, rules::kNormAt);
     device.norms(of_voters_, {std::span(norms).first(votes_.voters.size()), 1, dtype}, kTile,
                  sums + sums_count(plan_, squares));
     return memory;
+  }
+
+  /// It is for the host. Device::measure_summaries() does the same on a device.
+  void widen_distances(const std::vector<const void*>& sketches, double* sums) const {
+    for (int i = 0; i < plan_.n; ++i) {
+      for (int j = i + 1; j < plan_.n; ++j) {
+        double& sum = sums[rules::pair_index(i, j, plan_.lines)];
+        if (rules::is_finite(sum)) continue;
+        sum = rules::wide_distance(static_cast<const float*>(sketches[i]),
+                                   static_cast<const float*>(sketches[j]));
+      }
+    }
   }
 
   /// Decides from the sums that `of_this_part` returns, using exact norms wherever the rule asks

@@ -47,8 +47,12 @@ BYZCCL_ALWAYS_INLINE void select_by_distance(Team team, const Plan& plan,
     constexpr int kNormsOfTwo = 2 * 2;  // They follow the distances.
     if (plan.keeps_finite_row && select_finite_row(team, distances.D + kNormsOfTwo, decision))
       return;
-    fail_closed(team, plan, decision, Failure::kTooManyBroken);
-    return;
+    team.once([] {});  // All threads must have read M before it is written again.
+    if (!plan.has_wide_distances ||
+        !find_broken(team, plan, {distances.D, DType::kFloat64}, neighbors, decision)) {
+      fail_closed(team, plan, decision, Failure::kTooManyBroken);
+      return;
+    }
   }
   const InputOf<Index> in{distances.D, neighbors, neighbors + neighbor_bytes(plan.n)};
   with_rule(plan.kind, [&]<class R>(Type<R>) {

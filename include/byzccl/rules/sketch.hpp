@@ -15,6 +15,7 @@
 #include <byzccl/rules/exact.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <byzccl/rules/message_digest.hpp>
+#include <cfloat>
 #include <cstdint>
 
 namespace byzccl::rules {
@@ -72,10 +73,23 @@ BYZCCL_HD inline int row_offset(std::uint64_t seed, std::int64_t row) {
 template <class C>
 BYZCCL_HD void complete_summary(double of_vector, double of_sketch, C* summary) {
   const double squares = finite_sum_or_infinity(of_vector);
-  const double lost = squares == kInfinity ? kInfinity : exact_sub(squares / 2, of_sketch);
+  // Only a finite vector has a finite sketch. If its squares overflow, they are beyond FLT_MAX.
+  const double half = squares < kInfinity ? squares / 2 : double{FLT_MAX} / 2;
+  const double lost = is_finite(of_sketch) ? exact_sub(half, of_sketch) : kInfinity;
   for (int i = kSketchValues; i < kSummaryValues; ++i) summary[i] = 0;
   summary[kLostAt] = static_cast<C>(lost > 0 ? exact_sqrt(lost) : 0);
   summary[kNormAt] = static_cast<C>(exact_sqrt(squares));
+}
+
+/// The squared distance of two summaries in float64, for a pair whose distance overflows float32.
+BYZCCL_HD inline double wide_distance(const float* a, const float* b) {
+  if (!is_finite(a[kLostAt]) || !is_finite(b[kLostAt])) return kInfinity;
+  double sum = 0;
+  for (int i = 0; i <= kLostAt; ++i) {
+    const double difference = exact_sub(a[i], b[i]);
+    sum = exact_add(sum, exact_mul(difference, difference));
+  }
+  return sum;
 }
 
 }  // namespace byzccl::rules

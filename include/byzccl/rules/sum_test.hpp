@@ -121,13 +121,15 @@ BYZCCL_HD inline SumVerdict judge_sum(const SumEvidence& evidence) {
   if (evidence.altered != 0) return {ResultFinding::kDecisionsDiffer};
   const double terms = evidence.terms;
   const double limit = evidence.limit;
+  double squares = 0;
+  for (const double cell : evidence.residual) squares += cell * cell;
   if (!is_finite(evidence.squares)) {
+    // The terms are so large that only the squares have overflowed, if the sketches have not.
+    if (evidence.range >= 1 && is_finite(squares)) return {ResultFinding::kIdentical};
     if (!is_finite(terms) || evidence.range >= 1) return {ResultFinding::kNotFinite};
     return {ResultFinding::kHarmful, kInfinity, limit, terms};
   }
   if (!is_finite(terms)) return {ResultFinding::kIdentical};
-  double squares = 0;
-  for (const double cell : evidence.residual) squares += cell * cell;
   double error = exact_sqrt(squares);
   const double harmful = terms > limit ? terms : limit;
   // A few huge errors may cancel in a sketch, but not in the result's norm. Norms are exact unless

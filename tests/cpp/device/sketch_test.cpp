@@ -4,6 +4,7 @@
 #include "csrc/device/cpu/sketch.hpp"
 
 #include <byzccl/cpu.hpp>
+#include <cfloat>
 #include <cmath>
 #include <cstdint>
 #include <functional>
@@ -69,7 +70,7 @@ TEST_CASE("a vector that is not finite, or whose squares overflow, has an infini
     x[0].set(4321, value);
     const Row summary = summary_of(x[0], 5000, DType::kFloat32, 1);
     CHECK(summary.at(rules::kNormAt) == infinity);
-    CHECK(summary.at(rules::kLostAt) == infinity);
+    CHECK(summary.at(rules::kLostAt) == (std::isfinite(value) ? 0 : infinity));
   }
 }
 
@@ -78,14 +79,16 @@ TEST_CASE("two huge elements that cancel in the sketch still make it long") {
   const std::uint64_t seed = 12;
   const int other =
       (kSketchValues + rules::row_offset(seed, 0) - rules::row_offset(seed, 1)) % kSketchValues;
+  const double huge = GENERATE(1e6, 1e30);
   int cancelled = 0;
   for (const double sign : {1.0, -1.0}) {
     Row x(d, DType::kFloat32);
-    x.set(0, 1e6);
-    x.set(kSketchValues + other, sign * 1e6);
+    x.set(0, huge);
+    x.set(kSketchValues + other, sign * huge);
     const Row summary = summary_of(x, d, DType::kFloat32, seed);
     cancelled += squares_of(summary, kSketchValues) == 0 ? 1 : 0;
-    CHECK(squares_of(summary, rules::kLostAt + 1) >= 0.999 * squares_of(x, d) / 2);
+    CHECK(squares_of(summary, rules::kLostAt + 1) >=
+          0.999 * std::min<double>(squares_of(x, d), FLT_MAX) / 2);
   }
   CHECK(cancelled == 1);
 }

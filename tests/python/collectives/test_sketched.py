@@ -66,6 +66,22 @@ def test_results_are_those_of_the_rule_with_the_same_bits_on_all_ranks(integrity
     assert_same_bits(run(N, body, limit=60))
 
 
+@pytest.mark.parametrize("last", [40, torch.nan])
+@on_ranks(N)
+def test_vectors_whose_distances_overflow_float32_are_decided_like_smaller_ones(rank, last):
+    x, rule = rows(), "clipped_mean(f=1,centered=1)"
+    x[-1] *= last / 40
+    small, huge = x[rank].clone(), x[rank] * 2.0**90
+    for each in small, huge:
+        communicator = byzccl.Communicator(algorithm="sketched", sketch_seed=1)
+        report = communicator.all_reduce(each, rule).report()
+    torch.testing.assert_close(huge / 2.0**90, small)
+    assert not report.failed and list(report.flagged) == [N - 1]
+    # A huge minority has no finite reach, as under the other algorithms.
+    _, report = sketched(x[rank] * (2.0**90 if rank == 0 else 1), "clipped_mean(f=2,centered=1)")
+    assert report.weights[0] == 0 and report.reach[0] == torch.inf
+
+
 @pytest.mark.parametrize("parts", [1, 2])
 @on_ranks(6)
 def test_checks_find_no_fault_in_buckets_that_overlap(rank, parts):

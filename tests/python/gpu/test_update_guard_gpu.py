@@ -4,7 +4,7 @@
 import pytest
 import torch
 from job_kinds import Ddp
-from lasting_nan import Job, check_isolation
+from lasting_nan import Job, check_isolation, means_of_huge_gradients
 from single_faults import check_single_fault
 
 import byzccl
@@ -48,6 +48,11 @@ def test_a_job_survives_one_fault_or_stops(kind, site, is_nan):
 @pytest.mark.parametrize("against", ["faults", "attackers"])
 def test_a_gradient_that_stays_non_finite_costs_no_other(kind, against):
     on_gpus(3, lambda _: check_isolation(kind, against, "cuda"), nccl=True, limit=400)
+
+
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+def test_finite_gradients_whose_distances_overflow_pass(kind):
+    assert on_gpus(3, lambda _: all(means_of_huge_gradients(kind, "cuda")), nccl=True) == [True] * 3
 
 
 @pytest.mark.parametrize("has_lasting_nan", [False, True])

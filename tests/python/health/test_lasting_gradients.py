@@ -7,13 +7,12 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
-from lasting_nan import Gated, Job, check_isolation, naming
-from torch import inf, nan, nn
+from lasting_nan import Gated, Job, check_isolation, means_of_huge_gradients, naming
+from torch import inf, nan
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
-from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._base.arguments import to_local
@@ -329,16 +328,8 @@ def test_a_sharded_job_counts_lost_updates_after_an_optimizer_without_gradients(
 
 
 @pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+@pytest.mark.parametrize("algorithm", [None, "sharded"])
 @on_ranks(N)
-def test_finite_gradients_whose_distances_overflow_are_cleared_only_once(rank, kind):
-    torch.manual_seed(0)
-    net = nn.Linear(4, N, bias=False)
-    mesh = init_device_mesh("cpu", (N,))
-    model = DistributedDataParallel(net) if kind == "DDP" else fully_shard(net, mesh=mesh)
-    byzccl.robustify(model)
-    are_means = []
-    for scale in 1, *[2.0**80] * 6, 1:
-        net.zero_grad()
-        model(torch.ones(4) * (N + rank) * scale).sum().backward()
-        are_means.append(to_local(net.weight.grad).eq((N + (N - 1) / 2) * scale).all().item())
-    assert are_means == [True, False, *[True] * 6]
+def test_finite_gradients_whose_distances_overflow_pass(algorithm, kind):
+    are_means = means_of_huge_gradients(kind, algorithm=algorithm)
+    assert are_means == [True, algorithm is None, *[True] * 6]

@@ -87,3 +87,19 @@ def check_isolation(kind, against, device="cpu", **options):
     job.scale, job.net.factor = 1, 1.0
     job.train(2)
     compare(tolerance if against == "faults" else 0.1)
+
+
+def means_of_huge_gradients(kind, device="cpu", **options):
+    """Returns for each step whether it has the right mean. Most have distances beyond float32."""
+    rank, n = dist.get_rank(), dist.get_world_size()
+    net = nn.Linear(4, n, bias=False, device=device)
+    mesh = init_device_mesh(device, (n,)) if kind == "FSDP2" else None
+    model = fully_shard(net, mesh=mesh) if mesh else DistributedDataParallel(net)
+    robust, are_means = byzccl.robustify(model, **options), []
+    for scale in 1, *[2.0**80] * 6, 1:
+        net.zero_grad()
+        model(torch.ones(4, device=device) * (n + rank) * scale).sum().backward()
+        mean = to_local(net.weight.grad) / scale
+        are_means.append(mean.allclose(torch.full_like(mean, n + (n - 1) / 2)))
+    assert not robust.suspects()
+    return are_means
