@@ -7,6 +7,7 @@ import math
 from contextlib import nullcontext
 from itertools import product
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -216,7 +217,8 @@ def test_a_rank_resumes_only_its_own_growth_and_only_with_rank_0(rank, growing):
 def ranks_of_voters(*voters):
     store, norms = torch.distributed.HashStore(), [nn.BatchNorm1d(6) for _ in voters]
     for norm, voter in zip(norms, voters, strict=True):
-        guard(norm, True, SimpleNamespace(store=store, own=voter))
+        norm.job = Mock(voters=SimpleNamespace(store=store, own=voter), next_step=lambda: 0)
+        guard(norm, True, norm.job)
         for step in range(SETTLED):
             norm(batch(step))
     return norms
@@ -237,11 +239,11 @@ def test_a_growth_of_two_ranks_returns_also_to_one_that_is_ahead(lead, returns):
     assert [has_grown(each) for each in (first, second, other)] == [returns, True, False]
 
 
-def test_no_growth_returns_for_nan_equal_statistics_one_voter_or_another_pass():
+def test_no_growth_returns_for_nan_equal_statistics_one_voter_or_another_step():
     first, synchronized, of_same_voter, broken, later = norms = ranks_of_voters(0, 1, 0, 2, 3)
     for norm in first, synchronized:
         norm(1e9 * batch(50))
-    later(batch(50))
+    later.job.next_step = lambda: 1
     later(1e9 * batch(51))
     broken(math.nan * batch(52))
     of_same_voter(1e9 * batch(53))
@@ -268,11 +270,11 @@ def test_the_number_of_operators_does_not_depend_on_the_layers():
 
     def count(layers):
         buffers = list(nn.Sequential(*map(nn.BatchNorm1d, [4] * layers)).named_buffers())
-        (core := byzccl._C.RunningStatistics(None, 0)).remember(buffers)
+        (core := byzccl._C.RunningStatistics(None, 0)).remember(buffers, 0)
         buffers[0][1].fill_(math.nan)
         with Operators() as operators:
             core.undo_damage(buffers, may_have_loaded=False)
-            core.remember(buffers)
+            core.remember(buffers, 1)
         assert buffers[0][1].isfinite().all()
         return operators.count
 
@@ -328,7 +330,7 @@ def test_a_bad_batch_on_rank_0_reaches_no_save_and_no_other_rank(rank, kind):
     check_training(rank, kind)
 
 
-@pytest.mark.parametrize("kind", ["ddp", "checkpoint", "replicate", "fsdp", "hsdp"])
+@pytest.mark.parametrize("kind", ["ddp", "uneven", "checkpoint", "replicate", "fsdp", "hsdp"])
 @on_ranks(4)
 def test_a_growth_on_two_ranks_stays_as_without_the_guard(rank, kind):
     (net, model, run), (plain, plain_model, run_plain) = wrapped(kind), wrapped(kind)
@@ -337,6 +339,10 @@ def test_a_growth_on_two_ranks_stays_as_without_the_guard(rank, kind):
     for step in range(SETTLED + 3):
         factor = 100 if step == SETTLED and rank in (0, 3) else 1
         for each in run, run_plain:
+            if kind == "uneven" and step == 1:
+                with each.no_sync(), torch.no_grad():
+                    for own in range(1 + rank):
+                        each(batch(own))
             each(factor * batch(step, rank)).sum().backward()
         lost = 0.5 if kind == "checkpoint" and step >= SETTLED else 0  # one of its two updates
         variance = net.state_dict()["norm.running_var"]

@@ -79,6 +79,26 @@ def test_replays_equal_ordinary_steps(kind, rule, options):
     on_gpus(3, body)
 
 
+def test_replays_undo_only_an_absurd_growth_of_running_statistics():
+    def body(rank):
+        norm, x = torch.nn.BatchNorm1d(4).cuda(), torch.randn(64, 4).cuda()
+        model = DistributedDataParallel(norm, broadcast_buffers=False)
+        byzccl.robustify(model, planned=True, verify_every=0)
+        for _ in range(DDP_WARM_UP + 2):
+            x.copy_(torch.randn(64, 4))
+            model(x).square().sum().backward()
+        graph = torch.cuda.CUDAGraph()
+        with torch.cuda.graph(graph, stream=torch.cuda.current_stream()):
+            model(x).square().sum().backward()
+        x.mul_(1e5 if rank == 0 else 100)
+        graph.replay()
+        has_grown = norm.running_var.max().item() > 100
+        graph.reset()
+        return has_grown
+
+    assert on_side_streams(body) == [False, True, True]
+
+
 class Weighted(torch.nn.Module):
     """The gradient of parameter i is (i + 1) x, with the same bits on every device."""
 

@@ -17,8 +17,8 @@ from torch.distributed import PrefixStore
 
 from byzccl import _C
 from byzccl._collectives.store_meeting import timed
-from byzccl._collectives.voters import Voters
 from byzccl._messages import say
+from byzccl._monitor.job import Job
 from byzccl._monitor.optimizers import Listener, listen, parameters_of
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import may_break_graph, outside_compiler
@@ -54,24 +54,23 @@ class _SaveHook(_Hook):
 class RunningStatistics(Listener):
     """The model keeps this object alive. It adds no hook to a model without such statistics."""
 
-    def __init__(
-        self, root: torch.nn.Module, enforces: bool, voters: Voters | None, name: str
-    ) -> None:
+    def __init__(self, root: torch.nn.Module, enforces: bool, job: Job | None, name: str) -> None:
         """`name` tells the guards of one model apart."""
         self._layers = [
             (f"{path}.", weakref.ref(module))
             for path, module in (root.named_modules() if enforces else ())
             if any(_C.is_running_statistic(name) for name, _ in module.named_buffers(recurse=False))
         ]
-        store = timed(PrefixStore(f"statistics/{name}", voters.store)) if voters else None
-        self._core = _C.RunningStatistics(store, voters.own if voters else 0)
+        store = timed(PrefixStore(f"statistics/{name}", job.voters.store)) if job else None
+        self._core = _C.RunningStatistics(store, job.voters.own if job else 0)
+        self._job = weakref.ref(job) if job else lambda: None
         self._is_in_pass = False
         self._thread: int | None = None
         """That of the last pass. Any other might meet the statistics in the middle of an update."""
         self._until_look = 0
         """The parameters that optimizers step before the next look at the layers."""
         if self._layers:
-            self._core.remember(self._buffers())  # It allocates, which a CUDA graph must not.
+            self._remember()  # It allocates, which a CUDA graph must not.
             listen(self, root)
             # A ScriptModule refuses the method, but its state_dict() runs the hooks.
             torch.nn.Module.register_state_dict_pre_hook(root, _SaveHook(self._catch_up))
@@ -96,7 +95,11 @@ class RunningStatistics(Listener):
         self._until_look = 0
         self._is_in_pass, self._thread = self._is_training(), threading.get_ident()
         if self._is_in_pass:
-            self._core.remember(self._buffers())
+            self._remember()
+
+    def _remember(self) -> None:
+        job = self._job()
+        self._core.remember(self._buffers(), job.next_step() if job else 0)
 
     def after_broadcast(self) -> None:
         if self._is_in_pass and not is_in_backward() and not is_isolated():
@@ -145,6 +148,6 @@ class RunningStatistics(Listener):
         ]
 
 
-def guard(model: torch.nn.Module, enforces: bool, voters: Voters | None = None) -> None:
+def guard(model: torch.nn.Module, enforces: bool, job: Job | None = None) -> None:
     """Guards the running statistics of a model that the program calls itself."""
-    RunningStatistics(model, enforces, voters, "root").follow(model)
+    RunningStatistics(model, enforces, job, "root").follow(model)

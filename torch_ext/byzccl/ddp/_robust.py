@@ -133,9 +133,9 @@ class Robust(_robust.Robust):
         torch_ddp.log_hook_name(model, "byzccl")
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
-        self._statistics = RunningStatistics(model.module, step.enforce, voters, "wrapped")
-        self._statistics.follow(model, has_pre_hook=True)
         self._begin_job(self._hook, voters)
+        self._statistics = RunningStatistics(model.module, step.enforce, self._job, "wrapped")
+        self._statistics.follow(model, has_pre_hook=True)
         self._non_finite.append(self._hook.non_finite_gradients)
         self._job.read_error = self._hook.error
         self._root, self._guard = described.weak.root, ReplicaGuard(described.weak, communicator)

@@ -166,7 +166,7 @@ def _attach(
         split.attach(ddp)
     robust._probes = _probes_of(model, robust, schedule)
     if model.root is not ddp.module:
-        running_statistics.guard(model.root, chosen.step.enforce, robust._job.voters)
+        running_statistics.guard(model.root, chosen.step.enforce, robust._job)
     if of_buffers is not None:
         robust._replicas.communicator = of_buffers
         _buffers.attach(ddp, of_buffers, robust._hook, resets=bool(chosen.step.robust_buffers))

@@ -264,6 +264,6 @@ def _attach(
     elif robust._guards_updates(arguments):
         robust._guard_without_monitor(WeakModel(model, fsdp.shards))
     _Steps(model, reduced, robust)
-    running_statistics.guard(model, robust.enforce, robust._job.voters)
+    running_statistics.guard(model, robust.enforce, robust._job)
     if robust.against == "attackers" and has_shards and robust.communicators[0].rank == 0:
         say("shards-trusted")

@@ -47,7 +47,7 @@ def describe(
         masters = enumerate(x for x in stepped(root) if not isinstance(x, torch.nn.Parameter))
         return own | {f"{k} of the master weights": each for k, each in masters}
 
-    running_statistics.guard(module, robust.enforce, robust._job.voters)
+    running_statistics.guard(module, robust.enforce, robust._job)
     if has_shards:
         robust._job.describe(WeakModel(module, has_shards=True))
         return

@@ -134,7 +134,7 @@ void bind_running_statistics(py::module_& m) {
   m.def("is_running_statistic", &replicas::is_running_statistic, py::arg("name"));
   py::class_<RunningStatistics>(m, "RunningStatistics")
       .def(py::init<TimedStore*, int>(), py::arg("store"), py::arg("voter"), py::keep_alive<1, 2>())
-      .def("remember", &RunningStatistics::remember, py::arg("buffers"))
+      .def("remember", &RunningStatistics::remember, py::arg("buffers"), py::arg("step"))
       .def("resume_growth", &RunningStatistics::resume_growth)
       .def("undo_damage", &RunningStatistics::undo_damage, py::arg("buffers"),
            py::arg("may_have_loaded"))

@@ -49,7 +49,7 @@ ModuleBuffers::ModuleBuffers(const NamedTensors& buffers,
       statistics_(store_.get(), communicator->rank() / communicator->options().ranks_per_voter /
                                     communicator->options().parts),
       medians_(/*resets=*/is_required_) {
-  if (enforces_) statistics_.remember(buffers);
+  if (enforces_) statistics_.remember(buffers, steps_);
   const auto is_defined = [](const auto& each) { return each.second.defined(); };
   const bool is_default = options.enforce && std::ranges::any_of(buffers, is_defined);
   if (!options.robust_buffers.value_or(is_default)) return;
@@ -76,7 +76,7 @@ void ModuleBuffers::undo_damage(const NamedTensors& buffers) {
   if (!enforces_) return;
   statistics_.undo_damage(buffers, /*may_have_loaded=*/true);
   statistics_.compare_ranks(buffers);
-  statistics_.remember(buffers);  // A module of LibTorch has no hook for the start of a pass.
+  statistics_.remember(buffers, ++steps_);  // LibTorch has no hook for the start of a pass.
 }
 
 void ModuleBuffers::check_capture() const {
@@ -104,7 +104,7 @@ void ModuleBuffers::exchange(const NamedTensors& buffers) {
 }
 
 void ModuleBuffers::assume_agreed(const NamedTensors& buffers) {
-  if (enforces_) statistics_.remember(buffers);
+  if (enforces_) statistics_.remember(buffers, steps_);
   if (!communicator_) return;
   const NamedTensors data = exchanged_data(buffers);
   medians_.assume_agreed(data);

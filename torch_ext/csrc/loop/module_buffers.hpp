@@ -53,6 +53,7 @@ class ModuleBuffers {
   replicas::BufferMedians medians_;
   std::unordered_map<std::string, const void*> memory_;  // of each buffer when it was last agreed
   std::optional<std::string> obstacle_;
+  std::int64_t steps_ = 0;
   std::int64_t exchanges_ = 0;
 };
 

@@ -41,6 +41,7 @@ constexpr std::string_view kCounterSuffix = "num_batches_tracked";
 constexpr std::int64_t kSettlingUpdates = 10;
 constexpr double kRuinousGrowth = 10;
 /// It applies during those updates, and after a growth, which may be a lasting change of the data.
+/// It also applies in the replays of a CUDA graph, in which the ranks cannot compare their growths.
 constexpr double kAbsurdGrowth = 1000;
 /// A step may pass one bad batch through a layer several times, as for two views of a picture.
 constexpr std::int64_t kMostRefusals = 4;
@@ -187,7 +188,8 @@ class RunningStatistics::Layers {
   void remember(const StatisticsGroup& group) {
     kept_.copy_(concatenate(group));
     if (!has_pairs_) return;
-    growth_.view(-1).fill_(kRuinousGrowth).masked_fill_(updates_ < kSettlingUpdates, kAbsurdGrowth);
+    growth_.fill_(is_captured(group) ? kAbsurdGrowth : kRuinousGrowth);
+    growth_.view(-1).masked_fill_(updates_ < kSettlingUpdates, kAbsurdGrowth);
   }
 
   void resume_growth(const StatisticsGroup& group) {
@@ -204,7 +206,7 @@ class RunningStatistics::Layers {
     overwrite(group, at::unflatten_dense_tensors(resumed, group.tensors));
   }
 
-  void undo_damage(const StatisticsGroup& group, bool limits_growth, std::int64_t pass) {
+  void undo_damage(const StatisticsGroup& group, bool limits_growth, std::int64_t step) {
     const at::Tensor now = concatenate(group);
     const at::Tensor before = scales_of(kept_);
     at::Tensor after = scales_of(now);
@@ -226,7 +228,7 @@ class RunningStatistics::Layers {
     }
     const at::Tensor has_grown = is_ruined > is_broken;
     at::where_out(grown_, has_grown.index_select(0, layer_of_), now, grown_);
-    grown_in_.masked_fill_(has_grown, is_captured(group) ? 0 : pass);  // Replays are not counted.
+    grown_in_.masked_fill_(has_grown, is_captured(group) ? 0 : step);  // Replays are not counted.
     if (undone_growth_) undone_growth_->is_hidden.logical_or_(has_grown);
     undone_on_host_.copy_(undone_.add_(is_ruined.any()), /*non_blocking=*/true);
     kept_.copy_(at::where(is_restored.index_select(0, layer_of_), kept_, now));
@@ -235,17 +237,17 @@ class RunningStatistics::Layers {
 
   /// These two wait for the device. The first returns 0 if no growth may return.
   std::int64_t last_growth() const { return grown_in_.max().item<std::int64_t>(); }
-  double sum_of_growth(std::int64_t pass) const {
-    const at::Tensor values = grown_.masked_select(grown_in_.eq(pass).index_select(0, layer_of_));
+  double sum_of_growth(std::int64_t step) const {
+    const at::Tensor values = grown_.masked_select(grown_in_.eq(step).index_select(0, layer_of_));
     return values.sum(at::kDouble).item<double>();
   }
 
-  void return_growth(const StatisticsGroup& group, std::int64_t pass) {
+  void return_growth(const StatisticsGroup& group, std::int64_t step) {
     const at::Tensor now = concatenate(group);
     // Where the growth has lasted, later passes have already brought it back.
     const at::Tensor is_lacking = scales_of(grown_).div_(units_of(scales_of(now))).amax(1) > 2;
     const at::Tensor returns =
-        is_lacking & grown_in_.eq(pass) & since_growth_.lt(kUpdatesUntilStale);
+        is_lacking & grown_in_.eq(step) & since_growth_.lt(kUpdatesUntilStale);
     at::where_out(kept_, returns.index_select(0, layer_of_), grown_, now);
     overwrite(group, views_);
   }
@@ -301,7 +303,7 @@ class RunningStatistics::Layers {
   at::Tensor kept_;                // [elements]
   std::vector<at::Tensor> views_;  // of `kept_`, one for each tensor
   at::Tensor grown_;               // [elements] as each layer's last undone growth had left them
-  at::Tensor grown_in_;            // [layers] the pass of that growth, or 0 if it may not return
+  at::Tensor grown_in_;            // [layers] the step of that growth from 1 on, or 0 if it is lost
   at::Tensor tensor_of_;           // [elements]
   at::Tensor layer_of_;            // [elements]
   at::Tensor updates_;             // [layers]; after a growth, it lacks one to be settled
@@ -335,9 +337,9 @@ bool RunningStatistics::follow(const std::vector<StatisticsGroup>& groups) {
   return true;
 }
 
-void RunningStatistics::remember(const Buffers& buffers) {
+void RunningStatistics::remember(const Buffers& buffers, std::int64_t step) {
   const PlainOperators plain;
-  ++passes_;
+  step_ = step + 1;
   remembered_.clear();
   std::vector<StatisticsGroup> groups = group_statistics(buffers);
   if (!follow(groups)) return;
@@ -360,7 +362,7 @@ void RunningStatistics::undo_damage(const Buffers& buffers, bool may_have_loaded
   if (!follow(groups)) return;
   const bool has_loaded = may_have_loaded && note_load(buffers);
   for (std::size_t i = 0; i < groups.size(); ++i)
-    groups_[i].undo_damage(groups[i], !has_loaded, passes_);
+    groups_[i].undo_damage(groups[i], !has_loaded, step_);
   note_stamps(buffers);
 }
 
@@ -385,28 +387,28 @@ void RunningStatistics::compare_ranks(const Buffers& buffers) {
     if (std::exchange(compared_, undone) != undone) post_growth();
     if (polls_left_ == 0) return;
     --polls_left_;
-    if (!store_->has({concat(posted_pass_, "/shared")})) return;
+    if (!store_->has({concat(posted_step_, "/shared")})) return;
   } catch (const std::exception&) {  // Without a store, each growth counts as isolated.
     polls_left_ = 0;
     return;
   }
   polls_left_ = 0;
-  for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].return_growth(groups[i], posted_pass_);
+  for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].return_growth(groups[i], posted_step_);
 }
 
 /// Ranks with the same values have had one growth, as under SyncBatchNorm.
 void RunningStatistics::post_growth() {
-  std::int64_t pass = 0;
-  for (const Layers& each : groups_) pass = std::max(pass, each.last_growth());
-  if (pass == 0) return;
+  std::int64_t step = 0;
+  for (const Layers& each : groups_) step = std::max(step, each.last_growth());
+  if (step == 0) return;
   double sum = 0;
-  for (const Layers& each : groups_) sum += each.sum_of_growth(pass);
+  for (const Layers& each : groups_) sum += each.sum_of_growth(step);
   const std::string voter = concat(voter_, " ");
   const std::string values = concat(" ", std::bit_cast<std::uint64_t>(sum));
-  const std::string first = store_->put_first(concat(pass), voter + values);
+  const std::string first = store_->put_first(concat(step), voter + values);
   if (!first.starts_with(voter) && !first.ends_with(values))
-    store_->put(concat(pass, "/shared"), voter);
-  posted_pass_ = pass;
+    store_->put(concat(step, "/shared"), voter);
+  posted_step_ = step;
   polls_left_ = kMostPolls;
 }
 

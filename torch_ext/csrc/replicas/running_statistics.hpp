@@ -26,9 +26,9 @@ struct StatisticsGroup;
 ///
 /// A layer gets its previous values back if they were finite and no longer are. Once it has seen
 /// data, it also does if its largest standard deviation or mean has grown tenfold and beyond 1. In
-/// its first ten updates and after such a growth, that factor is 1,000. Only an isolated growth is
-/// undone: the fifth in a row stays, and so does one that recurs within 1,000 updates. One that
-/// several ranks have is given back.
+/// its first ten updates, after such a growth and in a CUDA graph, that factor is 1,000. Only an
+/// isolated growth is undone: the fifth in a row stays, and so does one that recurs within 1,000
+/// updates. One that several ranks have in the same step is given back.
 ///
 /// Until it has undone a pass, it neither communicates nor waits for a device. Its number of
 /// operators does not depend on the number of layers. A CUDA graph can capture it, and autograd
@@ -46,7 +46,8 @@ class RunningStatistics {
   RunningStatistics& operator=(const RunningStatistics&) = delete;
 
   /// Begins a pass, and copies the values to which undo_damage() returns.
-  void remember(const Buffers& buffers);
+  /// @param step  the same on all ranks, although they may run different numbers of passes
+  void remember(const Buffers& buffers, std::int64_t step);
   /// It may follow remember() directly before the pass, and so after DDP's broadcast. A layer that
   /// trains with its statistics then gets back a growth that the last pass has lost. If this pass
   /// does not continue that growth, it is undone too.
@@ -55,9 +56,9 @@ class RunningStatistics {
   /// @param may_have_loaded  whether the program may have written the statistics in between. If it
   ///                         has, they may have any finite size.
   void undo_damage(const Buffers& buffers, bool may_have_loaded);
-  /// Gives an undone growth back if another voter has had one in its pass of the same number. Call
-  /// it after undo_damage(), and again after the reduction, by which the other ranks have run their
-  /// passes. It waits for no rank, so on a GPU the growth may return some passes later.
+  /// Gives an undone growth back if another voter has had one in the same step. Call it after
+  /// undo_damage(), and again after the reduction, by which the other ranks have run their passes.
+  /// It waits for no rank, so on a GPU the growth may return some passes later.
   void compare_ranks(const Buffers& buffers);
   /// Whether that call would do anything.
   bool is_comparing() const;
@@ -91,9 +92,9 @@ class RunningStatistics {
   Stamps others_;
   std::int64_t told_ = 0;
   std::int64_t compared_ = 0;  // the undone passes of all groups that compare_ranks() has seen
-  std::int64_t passes_ = 0;
-  std::int64_t posted_pass_ = 0;
-  int polls_left_ = 0;  // for another voter's growth in that pass
+  std::int64_t step_ = 0;      // from 1 on
+  std::int64_t posted_step_ = 0;
+  int polls_left_ = 0;  // for another voter's growth in that step
 };
 
 }  // namespace byzccl::torch::replicas
