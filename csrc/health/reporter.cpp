@@ -51,6 +51,7 @@ void Reporter::begin_run(const std::optional<std::filesystem::path>& path, bool 
   close_log(has_stopped);
   has_steps_ = false;
   has_failed_to_open_ = false;
+  search_ = Search::kNone;
   failed_at_.reset();
   block([&] { log_->begin_run(path); });
   if (!path || !ranks_.speaks()) return;
@@ -84,6 +85,7 @@ void Reporter::write_start() {
     std::ranges::iota(usual, 0);
     if (ranks_.job_ranks != usual) header["job_ranks"] = ranks_.job_ranks;
     header["writes_end"] = true;
+    if (settings_.on_fault != OnFault::kWarn) header["writes_searched"] = true;
     use_log([&] { log_->start(own, header); });
   } catch (...) {
     log_->cancel_start();
@@ -122,7 +124,22 @@ void Reporter::begin_findings(std::int64_t step) {
   has_steps_ = true;
 }
 
+void Reporter::log_search() {
+  Search expected = Search::kNone;
+  search_.compare_exchange_strong(expected, Search::kDue);
+  if (log_->has_started()) pass_on_search();
+}
+
+/// Another rank than the writer calls it only in a step, because the store may be gone later.
+void Reporter::pass_on_search() {
+  Search expected = Search::kDue;
+  if (!search_.compare_exchange_strong(expected, Search::kLogged)) return;
+  if (log_->is_open()) return write("searched", Json::object());
+  if (log_->path() && log_->forward_search()) host_.deliver_mail();
+}
+
 void Reporter::end_findings(std::int64_t step) {
+  pass_on_search();
   pass_on_warnings();
   if (log_->is_open() && log_->silence() > heartbeat) write("alive", {{"step", step}});
 }

@@ -78,6 +78,8 @@ class Reporter {
   void flush_log();
   /// Logs that a checkpoint is loaded that was saved before `step`.
   void log_load(std::int64_t step, const Saved& saved);
+  /// Logs once in a run that the program saves in a way that byzccl sees.
+  void log_search();
   /// Logs the error that ends the run, unless record_failure() has just got one.
   void log_last_error(const Warning& given);
   void end_run(bool has_error);
@@ -116,7 +118,10 @@ class Reporter {
   Metrics metrics() const;
 
  private:
+  enum class Search : std::uint8_t { kNone, kDue, kLogged };
+
   void write_start();
+  void pass_on_search();
   void take_over_log(std::int64_t step);
   void use_log(const std::function<void()>& work);
   Warning with_step(Warning warning) const;
@@ -136,6 +141,7 @@ class Reporter {
   std::atomic<std::int64_t> step_ = 0;
   Json unlogged_load_;                     // the entry for a load before the start
   std::optional<std::int64_t> failed_at_;  // the last step before an exception
+  std::atomic<Search> search_ = Search::kNone;
   std::atomic<bool> has_steps_ = false;
   std::atomic<bool> has_ended_ = false;  // The store may then have gone.
   bool has_failed_to_open_ = false;

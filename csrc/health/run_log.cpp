@@ -83,6 +83,12 @@ bool RunLog::forward_entry(const std::string& event, const Json& fields) {
   return true;
 }
 
+bool RunLog::forward_search() {
+  const std::shared_ptr<Mailbox> box = mailbox();
+  if (box) box->send("searched", json_text({{"event", "searched"}}));
+  return box != nullptr;
+}
+
 bool RunLog::request_mail(bool is_urgent) {
   const auto now = std::chrono::steady_clock::now();
   const std::lock_guard lock(mutex_);
@@ -254,6 +260,7 @@ void RunLog::receive(const std::string& text) {
   Json sent = parse_json(text);
   if (sent.size() > kMostFields) return;
   const Json event = field(sent, "event");
+  if (event == "searched") return write("searched", Json::object());
   if (!accepts_entries_ || !event.is_string() || !is_event_of_subgroup(event.get<std::string>())) {
     if (const std::optional<Json> fields = warnings_.receive(sent)) write("warning", *fields);
     return;

@@ -50,9 +50,10 @@ class RunLog {
   /// Returns true on the one call after which the caller must call start() or cancel_start().
   bool claim_start();
   void cancel_start();
-  /// These three return whether deliver_mail() has work to do.
+  /// These four return whether deliver_mail() has work to do.
   bool forward_warnings(bool only_alarms);
   bool forward_entry(const std::string& event, const Json& fields);
+  bool forward_search();
   /// Asks for the other ranks' warnings, at most once in a second unless it `is_urgent`.
   bool request_mail(bool is_urgent);
   /// Returns the warnings about the log that are due.

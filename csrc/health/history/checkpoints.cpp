@@ -315,6 +315,8 @@ std::optional<std::filesystem::path> choose_checkpoint(const std::filesystem::pa
   const auto say = [&](const char* code) {
     const char* status = name_of(judgement.status);
     if (judgement.status == CheckpointStatus::kUnchecked) status = "is unchecked";
+    if (judgement.is_unseen)
+      status = "may be damaged, because byzccl has seen neither its save nor the end of its run";
     if (newest.is_altered) status = "has changed since it was saved";
     options.warn(make_warning(code, {{"path", log.string()},
                                      {"newest", newest.path.string()},

@@ -45,7 +45,13 @@ Run::Devices devices_of(const Json& start) {
 /// A process may write the others while it exits, when its successor has already started.
 bool shows_training(const std::string& event, const Json& entry) {
   if (event == "warning") return field(entry, "code") == "saving-after-fault";
-  return event != "end" && event != "ended" && event != "judged" && event != "saved";
+  return event != "end" && event != "ended" && event != "judged" && event != "saved" &&
+         event != "searched";
+}
+
+bool shows_search(const std::string& event, const Json& entry) {
+  return event == "searched" || event == "saved" || event == "judged" ||
+         (event == "end" && field(entry, "outcome") == "finished");
 }
 
 bool is_failure(const std::string& event, const Json& entry) {
@@ -133,6 +139,7 @@ std::optional<std::size_t> History::add_start(std::size_t log, const std::string
   Run::Writer& writer = latest(*known).writer;
   writer.start_time = time;
   writer.is_whole = !is_repeated;
+  writer.lacks_search = logged::is_true(field(entry, "writes_searched"));
   if (entry.contains("process")) writer.process = logged::text(field(entry, "process"));
   if (entry.contains("verify_every"))
     writer.unlogged += logged::integer(field(entry, "verify_every"));
@@ -193,6 +200,7 @@ std::optional<std::size_t> History::add(std::size_t log, const Json& entry) {
   // After a rotation, the job repeats what a reader of the older part already has. A copy of a part
   // repeats all of it.
   Run* run = &latest(first);
+  if (shows_search(event, entry)) run->writer.lacks_search = false;
   const std::int64_t serial = logged::integer_if_any(field(entry, "serial")).value_or(0);
   const bool is_old =
       id.empty() ? run->writer.is_whole || run->writer.has_steps : serial <= run->writer.serial;

@@ -39,6 +39,7 @@ class History {
     CheckpointStatus status = CheckpointStatus::kUnchecked;
     std::string gap = {};    ///< what is missing from a run that does not vouch
     bool is_shared = false;  ///< whether runs that have written one file at once disagree
+    bool is_unseen = false;  ///< whether the status is only for a save that byzccl has not seen
   };
   struct Faults {
     std::vector<std::int64_t> ranks;

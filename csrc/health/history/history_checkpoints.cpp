@@ -95,9 +95,14 @@ double History::end_of(const Run& run) const {
 History::Judgement History::judge(double saved) const {
   std::optional<Judgement> worst;
   std::map<std::size_t, CheckpointStatus> by_log;
+  bool is_seen = false;  // The program may save only one of its models.
+  bool has_later_check = true;
   for (const Run& run : runs_) {
     if (saved < run.began || saved >= end_of(run)) continue;
-    const auto [status, gap, is_shared] = with_later_runs(run, run.status(saved));
+    const std::optional<CheckpointStatus> own = run.status(saved);
+    const auto [status, gap, is_shared, is_unseen] = with_later_runs(run, own);
+    is_seen |= !run.writer.lacks_search;
+    has_later_check &= own.has_value();
     // A model that was closed without a finding no longer changes. Without this, one that a job has
     // trained only at first would leave all later checkpoints unchecked.
     if (run.has_end && saved > run.last_training && status == CheckpointStatus::kUnchecked)
@@ -107,6 +112,10 @@ History::Judgement History::judge(double saved) const {
     worst->is_shared |= by_log.try_emplace(run.log, status).first->second != status;
     if (!gap.empty()) worst->gap = gap;
   }
+  // Nothing has read the model since, so damage would have left no entry.
+  if (worst.value_or(Judgement()).status == CheckpointStatus::kUnchecked && !is_seen &&
+      !has_later_check)
+    return {.status = CheckpointStatus::kMayBeDamaged, .is_unseen = true};
   return worst.value_or(Judgement());
 }
 

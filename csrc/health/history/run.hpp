@@ -64,6 +64,8 @@ struct Run {
     bool is_whole = false;             ///< whether that start was no repetition
     bool has_steps = false;
     bool has_saves = false;  ///< whether it records its checkpoints
+    /// Whether it would have logged a search of its model for a save or at its end, and has not.
+    bool lacks_search = false;
     std::shared_ptr<const Devices> devices = std::make_shared<Devices>();
     std::int64_t unlogged = kUnloggedSteps;
     bool has_device_errors = false;  ///< whether further ones could confirm a device

@@ -46,6 +46,7 @@ std::optional<std::int64_t> Saves::before_save(Monitor& monitor, const Save& sav
   const bool may_stop = stops && !monitor.is_damage_allowed();
   if (may_stop) monitor.stop_if_damaged(/*is_save=*/true);
   monitor.warn_of_save();
+  monitor.reporter().log_search();
 
   const bool is_due = this->is_due(save);
   const Clock::time_point start = Clock::now();

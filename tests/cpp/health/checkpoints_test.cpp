@@ -31,7 +31,10 @@ struct Job {
   void add(const Json& entry) const { write(health::json_text(entry) + "\n"); }
   void start(int time, const std::string& host) const {
     const Json machine = {{"host", host}, {"gpu", ""}};
-    add({{"event", "start"}, {"time", time}, {"ranks", Json::array({machine})}});
+    add({{"event", "start"},
+         {"time", time},
+         {"ranks", Json::array({machine})},
+         {"writes_searched", writes_searched}});
   }
   void step(int step, int time) const { add({{"event", "step"}, {"time", time}, {"step", step}}); }
   void check(int step, int clean_step, int clean_time) const {
@@ -89,6 +92,7 @@ struct Job {
   health::testing::Folder temporary;
   std::filesystem::path folder = (temporary / "run.jsonl").parent_path();
   std::vector<Warning> warnings;
+  bool writes_searched = false;
 };
 
 TEST_CASE("Before a job's first run there is no checkpoint, and no warning") {
@@ -96,6 +100,18 @@ TEST_CASE("Before a job's first run there is no checkpoint, and no warning") {
   CHECK_FALSE(newest_clean_checkpoint(job.folder / "missing", job.folder / "run.jsonl"));
   CHECK(job.choice().empty());
   CHECK(job.warnings.empty());
+}
+
+TEST_CASE("A save that byzccl has not seen needs a later check, or an orderly end of its run") {
+  Job job;
+  job.writes_searched = true;
+  job.first_run();
+  job.add({{"event", "end"}, {"time", 1152}, {"outcome", "failed"}});
+  CHECK(job.choice({.allow_unchecked = true}) == "5.pt");
+  REQUIRE(job.warnings.size() == 1);
+  CHECK(job.warnings[0].text().contains("seen neither its save"));
+  job.add(GENERATE(Json{{"event", "searched"}}, Json{{"event", "end"}, {"outcome", "finished"}}));
+  CHECK(job.choice({.allow_unchecked = true}) == "15.pt");
 }
 
 TEST_CASE("Without a run in the log, a checkpoint is unchecked") {

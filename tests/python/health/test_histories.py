@@ -45,6 +45,7 @@ def statuses(folder):
 def job(tmp_path):
     """It has a clean checkpoint, and an unchecked one."""
     job = Scripted(MACHINES, tmp_path / "run.jsonl")
+    job.reporter.write("searched")
     save(tmp_path / "5.pt")
     check(job, 10)
     save(tmp_path / "15.pt")
@@ -64,15 +65,15 @@ def indent_the_end(log):
 
 def delete_the_verdict(log):
     lines = log.read_text().splitlines(keepends=True)
-    log.write_text("".join([*lines[:2], lines[-1]]))
+    log.write_text("".join([*lines[:3], lines[-1]]))
 
 
 @pytest.mark.parametrize(
     ("damage", "gap"),
     [
         (cut_gzip, "run.jsonl.1.gz is the last of a gzip file that is not whole"),
-        (indent_the_end, "line 3 of"),
-        (delete_the_verdict, "it lacks the entries 2 to 2 of the run"),
+        (indent_the_end, "line 4 of"),
+        (delete_the_verdict, "it lacks the entries 3 to 3 of the run"),
         (lambda log: log.write_bytes(log.read_bytes()[:-20]), "run.jsonl is cut off"),
     ],
 )

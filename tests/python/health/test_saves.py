@@ -288,3 +288,20 @@ def test_folders_that_all_ranks_save_keep_their_order_in_a_copy(rank, wrapper, t
         found = byzccl.list_checkpoints(copied, copied / "run.jsonl", pattern="[ls]*")
         statuses = [(each.path.name, each.status) for each in found]
         assert statuses == [("last", "unchecked"), ("step_9", "unchecked"), ("step_3", "clean")]
+
+
+@pytest.mark.parametrize("saver", [None, 0, 2])
+@on_ranks(N)
+def test_the_last_checkpoint_of_a_killed_job_is_offered_only_if_its_save_was_seen(
+    rank, saver, tmp_path
+):
+    log, path = tmp_path / "run.jsonl", tmp_path / "last.pt"
+    job = Job(log=log).train(5)
+    if rank == (saver or 0):
+        state = dict(job.net.named_parameters()) if saver is None else job.net.state_dict()
+        torch.save(state, path)
+    job.train(5, lambda: time.sleep(0.5 if saver else 0))  # Rank 0 reads its mail once a second.
+    dist.barrier()
+    chosen = byzccl.newest_clean_checkpoint(tmp_path, log, allow_unchecked=True)
+    dist.barrier()
+    assert chosen == (None if saver is None else path)
