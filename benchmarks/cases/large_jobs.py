@@ -32,8 +32,7 @@ from byzccl._base.ranks import Ranks
 from byzccl._base.settings import settings_of
 from byzccl._collectives.store_meeting import host_on_loopback
 from byzccl._monitor.model import WeakModel
-from byzccl._monitor.monitor import Monitor, Step
-from byzccl._monitor.sources.earlier_runs import KnownFaults
+from byzccl._monitor.monitor import KnownFaults, Monitor, Step
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.kept_sums import KeptSums
 from byzccl._monitor.sources.observed_replicas import ObservedReplicas

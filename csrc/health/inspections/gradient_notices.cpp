@@ -31,22 +31,20 @@ std::string some_parameters(std::vector<std::string> names) {
 
 }  // namespace
 
-Findings GuardNotices::after_step(const Monitor& monitor, const Step& step,
-                                  std::int64_t non_finite) {
+void GuardNotices::note_step(const Monitor& monitor, const Step& step) {
   last_step_ = step.number;
   has_last_failed_ = step.has_failed(monitor.ranks().subgroups > 1);
-  return notices(monitor, non_finite, /*may_delay=*/true);
 }
 
 /// A failed reduction strikes all ranks, so the others leave it to the lowest one.
 Findings GuardNotices::before_close(const Monitor& monitor, std::int64_t non_finite) {
-  if (!last_step_ || (has_last_failed_ && !monitor.ranks().speaks())) return {};
+  if (has_last_failed_ && !monitor.ranks().speaks()) return {};
   return notices(monitor, non_finite, /*may_delay=*/false);
 }
 
 Findings GuardNotices::notices(const Monitor& monitor, std::int64_t non_finite, bool may_delay) {
   const Ranks& ranks = monitor.ranks();
-  const std::int64_t step = *last_step_;
+  const std::int64_t step = last_step_;
   Findings found;
   for (std::int64_t count = std::exchange(reported_, non_finite) + 1; count <= non_finite;
        ++count) {

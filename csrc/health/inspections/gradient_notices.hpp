@@ -6,7 +6,6 @@
 
 #include <cstdint>
 #include <functional>
-#include <optional>
 #include <set>
 #include <string>
 #include <vector>
@@ -25,8 +24,11 @@ class GuardNotices {
 
   explicit GuardNotices(bool enforces) : enforces_(enforces) {}
 
-  /// @param non_finite  as in GuardCounts
-  Findings after_step(const Monitor& monitor, const Step& step, std::int64_t non_finite);
+  void note_step(const Monitor& monitor, const Step& step);
+  /// Call it once in each step. @param non_finite  as in GuardCounts
+  Findings take(const Monitor& monitor, std::int64_t non_finite) {
+    return notices(monitor, non_finite, /*may_delay=*/true);
+  }
   /// Returns what it has held back.
   Findings before_close(const Monitor& monitor, std::int64_t non_finite);
 
@@ -41,7 +43,7 @@ class GuardNotices {
   bool enforces_;
   std::int64_t reported_ = 0;
   std::vector<Waiting> waiting_;
-  std::optional<std::int64_t> last_step_;
+  std::int64_t last_step_ = 0;
   bool has_last_failed_ = false;
 };
 

@@ -68,6 +68,7 @@ class Outliers {
 
   Outliers(Job job, const WatchOptions& options);
 
+  const Voters& voters() const { return job_.voters; }
   const WatchOptions& options() const { return options_; }
   /// They apply from the next step on. The records stay.
   void set_options(const WatchOptions& options);

@@ -240,7 +240,8 @@ TEST_CASE("one rank warns of a guarded update, and is blamed only if the lowest 
   for (std::int64_t step = 0; step < 5; ++step) {
     for (int rank = 0; rank < std::ssize(jobs); ++rank) {
       const std::int64_t count = step > 0 && (strikes_all || rank > 0) ? 1 : 0;
-      for (const Finding& each : guards[rank].after_step(jobs[rank].monitor, {step}, count))
+      guards[rank].note_step(jobs[rank].monitor, {step});
+      for (const Finding& each : guards[rank].take(jobs[rank].monitor, count))
         said.emplace_back(step, rank, std::get<Notice>(each).job_ranks);
     }
   }

@@ -1,17 +1,19 @@
 // SPDX-License-Identifier: MIT
-// A monitor without a job, with its store and its folder.
+// A monitor without a job, with its store, its folder and reports on random gradients.
 
 #pragma once
 
 #include <unistd.h>
 
 #include <atomic>
+#include <byzccl/aggregate.hpp>
 #include <filesystem>
 #include <fstream>
 #include <map>
 #include <memory>
 #include <mutex>
 #include <numeric>
+#include <random>
 #include <set>
 #include <string>
 #include <vector>
@@ -137,6 +139,32 @@ inline std::vector<Json> entries_of(const std::filesystem::path& log, const std:
       entries.push_back(std::move(entry));
   }
   return entries;
+}
+
+using Factors = std::map<int, float>;  // by rank
+using Gradients = std::vector<std::vector<float>>;
+
+/// Returns normal values for each rank, times its factor.
+inline Gradients gradients_of(int ranks, std::int64_t seed, const Factors& factors) {
+  std::mt19937 random(static_cast<unsigned>(seed));
+  std::normal_distribution<float> normal;
+  Gradients all(ranks, std::vector<float>(50));
+  for (int rank = 0; rank < ranks; ++rank) {
+    const float factor = factors.contains(rank) ? factors.at(rank) : 1;
+    for (float& value : all[rank]) value = factor * normal(random);
+  }
+  return all;
+}
+
+/// @param absent  a rank that does not participate, or -1
+inline Report report_on(const Gradients& gradients, const char* rule, int absent = -1) {
+  std::vector<const float*> rows;
+  std::vector<Vote> votes;
+  for (const std::vector<float>& each : gradients) {
+    votes.push_back({.participates = std::ssize(rows) != absent});
+    rows.push_back(each.data());
+  }
+  return explain(rows, std::ssize(gradients.front()), Rule::parse(rule), nullptr, {.votes = votes});
 }
 
 }  // namespace byzccl::health::testing

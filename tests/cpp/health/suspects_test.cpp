@@ -1,10 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The sources that judge gradients, as a C++ job runs them. Python's tests cover the criteria.
+// The sources that judge gradients. suspicion_test.cpp has the criteria for a suspect.
 
-#include <byzccl/aggregate.hpp>
 #include <limits>
-#include <map>
-#include <random>
 #include <stdexcept>
 
 #include "csrc/health/suspects/ceiling_breaches.hpp"
@@ -20,23 +17,13 @@ namespace {
 
 using Policy = WatchOptions::Policy;
 using Codes = std::vector<std::string>;
-using Factors = std::map<int, float>;
+using testing::Factors;
 
 constexpr int kSize = 5;
 constexpr float kNan = std::numeric_limits<float>::quiet_NaN();
 
 Report report_of(std::int64_t step, const Factors& factors) {
-  constexpr int kWidth = 50;
-  std::mt19937 random(static_cast<unsigned>(step));
-  std::normal_distribution<float> normal;
-  std::vector<std::vector<float>> gradients(kSize, std::vector<float>(kWidth));
-  std::vector<const float*> rows(kSize);
-  for (int rank = 0; rank < kSize; ++rank) {
-    const float factor = factors.contains(rank) ? factors.at(rank) : 1;
-    for (float& value : gradients[rank]) value = factor * normal(random);
-    rows[rank] = gradients[rank].data();
-  }
-  return explain(rows, kWidth, Rule::parse("guarded_mean(f=1)"));
+  return testing::report_on(testing::gradients_of(kSize, step, factors), "guarded_mean(f=1)");
 }
 
 struct Watched : testing::Job {
@@ -57,7 +44,8 @@ struct Watched : testing::Job {
   void train(int steps, const Factors& factors = {}, const ReductionDetails& details = {}) {
     for (int i = 0; i < steps; ++i) {
       const std::int64_t step = outliers.suspicion().next_step();
-      const Report report = report_of(fixed_batch.value_or(step), factors);
+      Report report = report_of(fixed_batch.value_or(step), factors);
+      report.rule = rule.value_or(report.rule);
       outliers.after_step(monitor, {step, {&report}}, [&](std::size_t) { return details; });
     }
   }
@@ -71,6 +59,7 @@ struct Watched : testing::Job {
   }
 
   std::optional<std::int64_t> fixed_batch;
+  std::optional<std::string> rule;  // The distances come from another, as with measure_every.
   std::set<int> ignored;
   std::function<void()> on_question;
   Outliers outliers;
@@ -142,6 +131,27 @@ TEST_CASE("the policies ignore or throw, and a release lets the job go on") {
   throwing.train(1, {{3, kNan}});
   CHECK(throwing.thrown() == std::vector{3});
   CHECK(throwing.thrown().empty());
+}
+
+TEST_CASE("only lasting, finite outliers are too many, and only for a rule that tolerates some") {
+  const auto thrown_for = [](const std::vector<Factors>& spells, const char* rule) {
+    Watched job({.throws_on_excess = true});
+    job.rule = rule;
+    for (const Factors& each : spells) job.train(10, each);
+    CHECK(job.outliers.suspicion().suspects().contains(3));
+    return job.thrown();
+  };
+  CHECK(thrown_for({{{1, 1000}}, {{3, 1000}}}, "guarded_mean(f=1)") == std::vector{1, 3});
+  CHECK(thrown_for({{{1, 1000}}, {{3, 1000}}}, "median(f=1)") == std::vector{1, 3});
+  for (const char* rule : {"mean", "trimmed_mean(f=0)"})
+    CHECK(thrown_for({{{1, 1000}}, {{3, 1000}}}, rule).empty());
+  const char* rule = "guarded_mean(f=1)";
+  CHECK(thrown_for({{{1, 1000}}, {}, {}, {{3, 1000}}}, rule).empty());  // Rank 1 is well again.
+  CHECK(thrown_for({{{1, kNan}}, {{3, kNan}}}, rule).empty());
+  CHECK(thrown_for({{{1, kNan}, {3, kNan}}, {{1, kNan}, {3, kNan}}}, rule).empty());
+  // All others have joined.
+  CHECK(thrown_for({{{0, 0}, {2, 0}, {3, 0}, {4, 0}}, {{0, 0}, {1, 0}, {2, 0}, {4, 0}}}, rule)
+            .empty());
 }
 
 TEST_CASE("an exception of the host in the deciding step does not hide an excess") {

@@ -55,7 +55,7 @@ def test_the_last_clean_step_precedes_the_first_error_of_a_faulty_device():
     error = pickle.loads(pickle.dumps(raised.value))
     assert error.last_clean_step == error.verdicts[0].last_clean_step == 100
     assert health.state_dict()["last_clean_step"] == 100
-    health.verdicts.release(2)
+    health.driver.release(2, 300)
     health.act()
     health.passed(400)
     assert health.state_dict() == record().state_dict() | {"last_clean_step": 400}
@@ -89,8 +89,7 @@ def test_the_log_remembers_a_device_until_it_is_released(is_rotated, tmp_path, c
         health = record(log=log)
         assert ("still in this job" in caplog.text) == (restart < 2)
         if restart:
-            health.verdicts.release(2)
-            health.reporter.write("released", step=0, rank=2)
+            health.driver.release(2, 0)
         health.passed(10)
         assert health.state_dict()["faulty_devices"] == ()
     health.close()
@@ -139,13 +138,8 @@ class Sums(Source):
     def metrics(self):
         return {"wrong": self.wrong}
 
-    counters = metrics
 
-    def resume(self, counters):
-        self.wrong = counters.get("wrong", 0)
-
-
-def test_a_source_warns_stops_the_job_ends_the_clean_steps_and_keeps_its_count(tmp_path, caplog):
+def test_a_source_warns_stops_the_job_and_ends_the_clean_steps(tmp_path, caplog):
     health, resumed = record(log=(log := tmp_path / "run.jsonl"), on_fault="raise"), record()
     health.add(Sums())
     for step in (1, 2):
@@ -156,19 +150,16 @@ def test_a_source_warns_stops_the_job_ends_the_clean_steps_and_keeps_its_count(t
         health.act()
     (warning,) = caplog.records
     assert warning.code == json.loads(log.read_text().splitlines()[2])["code"] == "wrong-collective"
-    assert (
-        warning.message.startswith("[wrong-collective] step 1: ")
-        and health.verdicts.release_collective()
-    )
+    assert warning.message.startswith("[wrong-collective] step 1: ")
+    health.driver.release(-1, 3)
     health.act()
     health.after_step(Step(3))
     with pytest.raises(byzccl.CollectiveError, match="step 3"):  # This one has reached the model.
         health.act()
     health.close()
-    resumed.add(Sums())
     resumed.load_state_dict(health.state_dict(), 0)
     resumed.passed(10)
-    assert (resumed.last_clean_step, resumed.reporter.metrics()["byzccl/wrong"]) == (3, 3)
+    assert (resumed.last_clean_step, health.reporter.metrics()["byzccl/wrong"]) == (3, 3)
 
 
 def test_bad_options_and_states_are_refused():

@@ -1,12 +1,19 @@
 # SPDX-License-Identifier: MIT
-"""A monitor without a job, to which a test gives the outcomes of checks."""
+"""A monitor and a watch without a job, to which a test gives checks and reports."""
+
+from unittest.mock import patch
+
+from torch.distributed import HashStore
 
 from byzccl import _C, Verdict
 from byzccl._base.machine import Machine
 from byzccl._base.ranks import Ranks
 from byzccl._base.settings import settings_of
+from byzccl._collectives.voters import Voters
 from byzccl._monitor.findings import CheckEnded, Missed, Passed
+from byzccl._monitor.job import Selected
 from byzccl._monitor.monitor import Monitor
+from byzccl._monitor.watch.rank_watch import Watch
 
 
 class Scripted(Monitor):
@@ -33,6 +40,37 @@ class Scripted(Monitor):
 
     def missed(self, step, reason):
         self.take("", [Missed(step, reason, "late")])
+
+
+class Watched:
+    """Stands for a robustified model and its reducer."""
+
+    def __init__(self, machines, rule="", enforce=True, kind="rank", **settings):
+        self.kept, self.rule, self.enforce = [], rule, enforce
+        voters = Voters(0, True, lambda: range(len(machines)), tuple(machines), HashStore(), kind)
+        # No other rank is there to send a self-report.
+        with patch("byzccl._monitor.watch.rank_watch._PATIENCE", 0.0):
+            self.watching = Watch(self, self, voters, **settings)
+
+    @property
+    def begun(self):
+        return len(self.kept)
+
+    def watch(self, on):
+        pass
+
+    def ignore(self, ranks):
+        pass
+
+    def steps(self, first, all=False):
+        return self.kept[first:]
+
+    def take(self, report):
+        self.kept.append(Selected(len(self.kept), report))
+        self.watching.look()
+
+    def suspects(self):
+        return [suspect.rank for suspect in self.watching.suspects()]
 
 
 def listed_hosts(path):

@@ -10,85 +10,41 @@ from dataclasses import replace
 
 import pytest
 import torch
-from monitors import Scripted
-from torch.distributed import HashStore
+from monitors import Scripted, Watched
 
 import byzccl
 from byzccl._base.machine import Machine
-from byzccl._base.ranks import Ranks
-from byzccl._C import Suspicion, start_fields, step_fields
 from byzccl._cli.views.files import RunFiles
-from byzccl._collectives.voters import Voters
-from byzccl._monitor.monitor import Monitor, Source
-from byzccl._monitor.watch.rank_watch import Watch
-from byzccl._monitor.watch.suspicion import Limits
 from byzccl._rules.report import Healed
 from ranks import run
 from views import entries_of, top
 
 N = 7
 MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)]
-VOTERS = Voters(0, True, lambda: range(N), tuple(MACHINES), HashStore(), "rank")
 
 
-class LogFile:
-    """Writes a run whose start entry the test gives."""
-
-    def __init__(self, path):
-        self.job = Monitor(Ranks(MACHINES, range(N), 0))
-        self.job.open_log(path)
-        self.source = Source()
-        self.source.name = "test"
-        self.job.add(self.source)
-
-    def write(self, event, **fields):
-        if event == "start":
-            self.source.log_header = lambda: fields
-        else:
-            self.job.reporter.write(event, **fields)
-
-    def close(self):
-        """The run gets no end entry, as if it were still going."""
-        self.job = None
+def write_reports(path, reports, rule, **options):
+    """The run gets no end entry, as if it were still going."""
+    job = Watched(MACHINES, rule, log=path, **options)
+    job.watching.look()
+    for report in reports:
+        job.take(report)
+    written = path.read_bytes()
+    job.watching.close()
+    path.write_bytes(written.replace(b"times farther out than most", b"times <too> far"))
 
 
 def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
     """Logs a run in which one rank is an outlier from step 3 on, and non-finite once."""
-    log = LogFile(path)
-    log.write("start", **start_fields(rule, True, Limits(), VOTERS))
-    log.job.reporter.start_log()
-    suspicion = Suspicion(N, Limits())
-    for step in range(steps):
-        stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))
-        stack[bad] *= math.nan if step == 8 else 50 if step >= 3 else 1
-        report = byzccl.explain(stack, rule)
-        log.write("step", **step_fields(step, suspicion.observe(step, [report]), [report]))
-        if suspicion.suspects() and step == 5:
-            log.write("suspect", step=step, rank=bad, said=f"rank {bad} <is> bad")
-    log.close()
-
-
-class OneStep:
-    """A watch's source with one step, in which ranks 1 and 3 got a different shard from rank 2."""
-
-    step, own, bucket_names = 0, None, ()
-
-    def __init__(self) -> None:
-        report = byzccl.explain(torch.randn(N, 50), "krum(f=2)")
-        self.report = replace(report, healed=(Healed(2, (1, 3)),))
-
-    def watch(self, on: bool) -> None:
-        pass
-
-    def steps(self, first: int, all: bool = False) -> list["OneStep"]:
-        return [self] if first == 0 else []
+    stacks = torch.randn(steps, N, 50, generator=torch.Generator().manual_seed(0))
+    stacks[3:, bad] *= 50
+    stacks[8:9, bad] = math.nan
+    write_reports(path, (byzccl.explain(each, rule) for each in stacks), rule)
 
 
 def test_a_result_that_was_healed_is_in_the_log(log):
-    source = OneStep()
-    watch = Watch(source, source, VOTERS, log=log)
-    watch.look()
-    watch.close()
+    report = byzccl.explain(torch.randn(N, 50), "krum(f=2)")
+    write_reports(log, [replace(report, healed=(Healed(2, (1, 3)),))], "krum(f=2)")
     (healed,) = entries_of(log, "healed")
     assert (healed["step"], healed["owner"], healed["ranks"]) == (0, 2, [1, 3])
 
@@ -102,7 +58,7 @@ def test_top_shows_the_newest_run(log, cli, monkeypatch):
     first, row = [line for line in out.splitlines() if "suspect since step 5" in line]
     assert out.startswith(first) and first.startswith("Rank 4 (node-4 ")
     assert row.split()[:3] == ["4", "node-4", "GPU-00000004"]
-    assert out.splitlines()[-1] == "step 5: rank 4 <is> bad"
+    assert re.search(r"^step 5: rank 4 .* times <too> far", out, re.MULTILINE)
     code, out, _ = cli("top", log, "--json")
     found = json.loads(out)
     assert found["step"] == 11 and found["ranks"][4]["not_finite"] == 1
@@ -111,16 +67,9 @@ def test_top_shows_the_newest_run(log, cli, monkeypatch):
 
 def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, cli):
     path = tmp_path / "run.jsonl"
-    log = LogFile(path)
-    log.write(
-        "start",
-        **start_fields("clipped_mean(f=1)", False, Limits(), VOTERS._replace(kind="voter")),
-    )
-    stack = torch.eye(N)
+    stack, rule = torch.eye(N), "clipped_mean(f=1)"
     stack[4] *= 50
-    report = byzccl.explain(stack, "clipped_mean(f=1)")
-    log.write("step", **step_fields(0, Suspicion(N, Limits()).observe(0, [report]), [report]))
-    log.close()
+    write_reports(path, [byzccl.explain(stack, rule)], rule, enforce=False, kind="voter")
     title = "clipped_mean(f=1) (not enforced), 7 voters"
     assert title in cli("top", path, "--once")[1]
     assert cli("report", path)[0] == 0 and title in (tmp_path / "run.html").read_text()
@@ -177,9 +126,10 @@ def test_damage_is_counted_once_while_a_log_grows(tmp_path):
 def test_report_makes_a_page_that_needs_no_other_file(log, tmp_path, cli):
     write(log, 900, bad=4)  # more steps than the heat map has columns
     code, out, _ = cli("report", log, "--json")
-    assert code == 0 and json.loads(out)["suspects"] == ["step 5: rank 4 <is> bad"]
+    (suspect,) = json.loads(out)["suspects"]
+    assert code == 0 and re.match("step 5: rank 4 .* times <too> far", suspect)
     text = (tmp_path / "run.html").read_text()
-    assert "rank 4 &lt;is&gt; bad" in text and "GPU-00000004-0000" in text
+    assert "times &lt;too&gt; far" in text and "GPU-00000004-0000" in text
     assert re.search(r'<img alt="Ranks by steps[^"]*rank 4: \d\d', text)
     assert not re.search(r'(src|href)="(?!data:|#)', text)
 
@@ -220,7 +170,7 @@ def test_a_run_that_follows_a_cut_line_is_read_whole(tmp_path, cli, glued):
     if glued:  # as earlier versions appended
         path.write_bytes(path.read_bytes() + second.read_bytes())
     else:
-        assert json.loads(path.read_text().splitlines()[-4])["event"] == "start"
+        assert sum(x.startswith('{"event":"start"') for x in path.read_text().splitlines()) == 2
     found = top(cli, path)
     assert (found["rule"], found["step"]) == ("median", 2)
     assert json.loads(cli("report", path, "--json")[1])["steps"] == 3

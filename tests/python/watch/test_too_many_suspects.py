@@ -2,22 +2,20 @@
 """More suspects than the rule tolerates cause a warning or an error. Healthy runs continue."""
 
 import gc
-import math
 import os
+import pickle
 import re
 import sys
-from types import SimpleNamespace
 
 import pytest
 import torch
-import torch.distributed as dist
+from monitors import Watched
 
 import byzccl
 import replicas
 import shards
 from byzccl import _C
 from byzccl._base.machine import Machine
-from byzccl._collectives.voters import Voters
 from byzccl._monitor.watch.rank_watch import Watch
 from byzccl.attack import inject
 from ranks import on_ranks, run
@@ -27,54 +25,20 @@ N = 4
 RULE = "guarded_mean(f=1)"
 
 
-@pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    """These tests need no self-reports, and a single-process watch would wait for them in vain."""
-    monkeypatch.setattr("byzccl._monitor.watch.outliers._PATIENCE", 0.0)
-
-
 def in_turn(rank, step):
     """Rank 1 is bad in ten steps, and then rank 3."""
     return -1000.0 if (rank, step // 10) in ((1, 0), (3, 1)) else 1.0
 
 
-class Steps:
-    """A watch in one process, and the source of its reports."""
-
+class Steps(Watched):
     def __init__(self, n=N, **settings):
-        self.kept = []
-        machines = (Machine("node", ""),) * n
-        voters = Voters(0, True, lambda: range(n), machines, dist.HashStore(), "rank")
-        self.watching = Watch(self, self, voters, **settings)
+        super().__init__([Machine("node", "")] * n, **settings)
 
-    @property
-    def begun(self):
-        return len(self.kept)
-
-    def watch(self, on):
-        pass
-
-    def ignore(self, ranks):
-        pass
-
-    def steps(self, first, all=False):
-        return self.kept[first:]
-
-    def take(self, report):
-        step = SimpleNamespace(
-            step=len(self.kept), report=report, own=None, deviating_parameter="", bucket_names=()
-        )
-        self.kept.append(step)
-        self.watching.look()
-
-    def train(self, steps, factor=in_turn, rule=RULE):
+    def train(self, steps):
         for step in range(len(self.kept), len(self.kept) + steps):
             stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))
-            stack *= torch.tensor([[factor(rank, step)] for rank in range(N)])
-            self.take(byzccl.explain(stack, rule))
-
-    def suspects(self):
-        return [suspect.rank for suspect in self.watching.suspects()]
+            stack *= torch.tensor([[in_turn(rank, step)] for rank in range(N)])
+            self.take(byzccl.explain(stack, RULE))
 
 
 def until_it_raises(take_step, factor, rank, steps):
@@ -201,42 +165,14 @@ def test_a_watch_that_is_closed_or_begins_anew_raises_no_more(way):
     steps.train(1)
 
 
-def test_a_rank_that_is_well_again_counts_no_more():
-    steps = Steps()
-    steps.train(41, lambda rank, step: 1000.0 if (rank, step // 10) in ((1, 0), (3, 3)) else 1.0)
-    assert steps.suspects() == [3]
-
-
-@pytest.mark.parametrize(
-    "factor",
-    [
-        lambda rank, step: math.inf if in_turn(rank, step) != 1 else 1.0,
-        lambda rank, step: math.inf if rank in (1, 3) else 1.0,
-        lambda rank, step: 1.0 if in_turn(rank, step) != 1 else 0.0,
-    ],
-    ids=["overflows in turn", "overflows at once", "all others have joined"],
-)
-def test_what_good_ranks_do_ends_no_training(factor):
-    steps = Steps()
-    steps.train(22, factor)
-    assert steps.suspects() == [1, 3]
-
-
-@pytest.mark.parametrize(
-    ("rule", "ends"), [("median", True), ("mean", False), ("trimmed_mean(f=0)", False)]
-)
-def test_only_a_rule_that_promises_something_ends_the_training(rule, ends):
-    """The distances come from another rule, as with `measure_every`."""
-    measured, steps = Steps(on_exceed="warn"), Steps()
-    measured.train(20)
-    try:
-        for step in measured.kept:
-            steps.take(SimpleNamespace(**{**vars(step.report), "rule": rule}))
-    except byzccl.SuspectError:
-        assert ends
-    else:
-        assert not ends
-    assert steps.suspects() == [1, 3]
+def test_a_report_that_was_pickled_without_the_newer_fields_can_be_watched():
+    report = byzccl.explain(torch.eye(N) * torch.tensor([1, 1, torch.nan, 1]).view(N, 1), RULE)
+    for name in ("enforced", "ranks_per_voter", "norms", "zeros"):
+        del vars(report)[name]
+    old = pickle.loads(pickle.dumps(report))
+    assert (old.enforced, old.ranks_per_voter, old.norms.numel(), old.zeros) == (True, 1, 0, ())
+    (steps := Steps()).take(old)
+    assert list(map(str, steps.watching.suspects())) == ["rank 2 (node)"]
 
 
 def test_a_rank_that_is_interrupted_in_the_deciding_step_stops_with_the_others(monkeypatch):
@@ -252,7 +188,7 @@ def test_a_rank_that_is_interrupted_in_the_deciding_step_stops_with_the_others(m
     steps = Steps()
     steps.train(19)
     with monkeypatch.context() as patch:
-        patch.setattr(steps.watching._outliers, "exclusions", Interrupting())
+        patch.setattr(steps.watching._monitor.host, "gradients", Interrupting())
         with pytest.raises(KeyboardInterrupt):
             steps.train(1)
     with pytest.raises(byzccl.SuspectError, match="step 19"):

@@ -470,7 +470,7 @@ def test_a_call_changes_only_what_it_is_given(log):
         first.release(BAD)
         byzccl.watch(robust, threshold=1e12, policy="warn")
         train(ddp, rank, 3)
-        assert robust.suspects() == () and first._outliers.on_exceed == "warn"
+        assert robust.suspects() == () and first._on_exceed == "warn"
         first.close()
         assert byzccl.watch(robust, m=7).limits == (1e12, 2, 7)
 

@@ -86,6 +86,9 @@ class Exclusions:
         """For each voter that is excluded as faulty: the selections before that."""
         self._earlier: Counter[int] = Counter()
 
+    def rule(self) -> str:
+        return getattr(self._owner(), "rule", "")
+
     def ignore(self, rows: Collection[int]) -> None:
         self._reductions.ignore(sorted(rows))
         self.rows = frozenset(rows)
@@ -125,7 +128,10 @@ class Job:
         self.exclusions = Exclusions(self.owner, reductions, len(voters.machines), voters.subgroups)
         self.optimizers = ModelOptimizers(lambda: reductions.begun)
         self.monitor = Monitor(
-            voters.ranks(), optimizers=self.optimizers, gradients=self.exclusions
+            voters.ranks(),
+            optimizers=self.optimizers,
+            gradients=self.exclusions,
+            enforces=getattr(owner, "enforce", True),
         )
         self.monitor.connect(voters.store)
         ranks = self.monitor.ranks

@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Runs Python's sources in each step, and passes their findings to the monitor's core.
+"""Gives a job's events to the Driver of C++, and runs the sources that Python adds to its own.
 
-That core, csrc/health/monitor.hpp, decides and acts. docs/internals/architecture.md has a picture.
+torch_ext/csrc/replicas/driver.hpp has the order of a step. docs/internals/architecture.md has a
+picture.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -23,13 +24,16 @@ import torch
 from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
+from byzccl._base.interrupts import tolerating_errors
 from byzccl._base.process_end import identity_of
 from byzccl._base.ranks import Ranks
 from byzccl._base.settings import Settings
 from byzccl._base.user_input import user_path
+from byzccl._base.verdict import Verdict
+from byzccl._collectives.voters import Voters
 from byzccl._messages import Logged, failure, recorders, say, unrecorded
 from byzccl._monitor.advice import Moment
-from byzccl._monitor.findings import CheckEnded, Entry, Finding, StepBegins
+from byzccl._monitor.findings import CheckEnded, Finding, StepBegins
 from byzccl._monitor.model import WeakModel
 from byzccl._monitor.optimizer_loads import OptimizerLoads
 from byzccl._monitor.optimizers import Optimizers
@@ -61,20 +65,12 @@ class Step:
     def reports(self) -> list[_C.Report]:
         return [each.report for each in self.reductions]
 
-    def has_failed(self, ranks: Ranks) -> bool:
-        """Returns whether a reduction has failed closed. Other subgroups see only its sum."""
-        if ranks.subgroups > 1:
-            return any(each.check.finding == "not_finite" for each in self.reports)
-        return any(each.failed for each in self.reports)
-
 
 class Source:
     """A source of findings. It overrides what it needs, and must not keep the monitor alive."""
 
     name: str
     """A source replaces an earlier one of the same name."""
-    is_of_subgroup = False
-    """Whether its findings differ between subgroups. They must then be notices or entries."""
 
     def before_step(self, monitor: Monitor) -> Iterable[Finding]:
         """Runs before each forward pass of a robustified model."""
@@ -100,20 +96,8 @@ class Source:
         """Returns the same keys throughout a job, without the prefix "byzccl/"."""
         return {}
 
-    def counters(self) -> Mapping[str, int]:
-        """Returns the counts that a checkpoint keeps. Their names depend only on the options."""
-        return {}
-
-    def resume(self, counters: Mapping[str, int]) -> None:
-        """Gets the counters() of all sources from a checkpoint, which may lack any of them."""
-
-    def before_action(self, monitor: Monitor) -> Iterable[Finding]:
-        """Runs on all ranks before `on_fault` is applied."""
-        return ()
-
-    def before_stop(self, monitor: Monitor, step: int) -> Iterable[Finding]:
-        """Runs when `on_fault` first stops the job, for what was found in that step."""
-        return ()
+    def resume(self) -> None:
+        """Runs when the monitor continues from a checkpoint, or among other processes."""
 
     def watch_saves(self, monitor: Monitor) -> None:
         """Runs when a fault may have damaged the checkpoints that follow."""
@@ -128,14 +112,6 @@ class Source:
     def own_log(self, path: Path) -> Path:
         """Returns another file for the run log, if other ranks write this one."""
         return path
-
-    def log_header(self) -> Mapping[str, Any]:
-        """Returns fields for the start entry of the run log."""
-        return {}
-
-    def repeat_entries(self, since: int) -> Iterable[Entry]:
-        """Returns the entries from that step on that still hold, for a rank that takes the log."""
-        return ()
 
 
 @dataclass
@@ -211,8 +187,23 @@ class Inspection(Source):
         return ""
 
 
+class KnownFaults(Inspection):
+    """A confirmed device may pass its checks by chance, also after a restart."""
+
+    name = KNOWN_FAULTS
+
+    def in_core(self, monitor: Monitor) -> _C.Inspection:
+        return monitor.driver.known_faults(monitor.ranks.machines)
+
+
 class Gradients(Protocol):
-    """The one action that robustify adds. A row is a voter."""
+    """What robustify adds. A row is a voter."""
+
+    rows: frozenset[int]
+
+    def rule(self) -> str: ...
+
+    def ignore(self, rows: Collection[int]) -> None: ...
 
     def exclude(self, row: int) -> bool:
         """Excludes a faulty device's gradient. Returns False if the rule cannot."""
@@ -220,14 +211,20 @@ class Gradients(Protocol):
     def include(self, row: int) -> None: ...
 
 
-class _Host:
-    """What the core asks of Python. csrc/health/host.hpp describes the methods."""
+class Host:
+    """What the Driver asks of Python. driver.hpp and csrc/health/host.hpp describe the methods."""
 
     def __init__(self, monitor: Monitor, ranks: Ranks, gradients: Gradients | None) -> None:
         self._monitor = weakref.ref(monitor)
         self.ranks = ranks
         self.gradients = gradients
         self.sources: dict[str, Source] = {}
+        self.voters: Voters | None = None
+        """Those of the newest watch."""
+        self.stalls: object = None
+        """A sources.stalls.Stalls, if the job has a model to search."""
+        self.start: Any = None
+        """A sources.start.Start, if the job refuses to repeat a failure."""
 
     @property
     def monitor(self) -> Monitor:
@@ -258,30 +255,29 @@ class _Host:
     def metrics(self) -> list[Mapping[str, float]]:
         return [source.metrics() for source in self.all_sources()]
 
-    def counters(self) -> dict[str, int]:
-        return {k: x for source in self.all_sources() for k, x in source.counters().items()}
-
-    def resume(self, counters: Mapping[str, int], has_loaded: bool) -> None:
-        if has_loaded:
-            self.monitor.note_load()
+    def resume(self, has_loaded: bool) -> None:
+        for each in self.monitor.inspections(all=True) if has_loaded else ():
+            each.after_load()
         for source in self.all_sources():
-            source.resume(counters)
-
-    def before_stop(self, step: int) -> None:
-        for source in self.all_sources():
-            self.monitor.take(source.name, source.before_stop(self.monitor, step))
-
-    def log_header(self) -> dict[str, Any]:
-        return {k: x for source in self.all_sources() for k, x in source.log_header().items()}
+            source.resume()
 
     def own_log(self, path: Path) -> Path:
         for source in self.all_sources():
             path = source.own_log(path)
         return path
 
-    def repeat_entries(self, since: int) -> None:
-        for source in self.all_sources():
-            self.monitor.take(source.name, source.repeat_entries(since))
+    def delays_stop(self) -> bool:
+        return any(each.delays_stop() for each in self.all_sources())
+
+    def on_faulty_device(self, verdict: Verdict) -> None:
+        if (function := self.monitor.settings.on_faulty_device) is not None:
+            function(verdict)
+
+    def parameters(self) -> list[tuple[str, torch.Tensor]]:
+        with tolerating_errors():  # The program may have dropped the model.
+            if (model := self.monitor.model) is not None:
+                return list(model().parameters.items())
+        return []
 
 
 class Monitor:
@@ -293,6 +289,7 @@ class Monitor:
         settings: Settings = Settings(),  # noqa: B008
         optimizers: Optimizers | None = None,
         gradients: Gradients | None = None,
+        enforces: bool = True,
     ) -> None:
         self.ranks = ranks
         self.settings = settings
@@ -300,8 +297,9 @@ class Monitor:
         self.model: WeakModel | None = None
         self.store: _C.TimedStore | None = None
         """The sources of these ranks share it."""
-        self._host = _Host(self, ranks, gradients)
-        self.core = _C.Monitor(self._host)
+        self.host = Host(self, ranks, gradients)
+        self.driver = _C.Driver(self.host, enforces)
+        self.core = self.driver.monitor
         self.record, self.reporter = self.core.record, self.core.reporter
         self.verdicts, self.checks = self.core.verdicts, self.core.checks
         self._log = self.reporter.log
@@ -319,7 +317,7 @@ class Monitor:
 
     def add(self, source: Source) -> None:
         """Sources run in the order in which their names were first added."""
-        self._host.sources[source.name] = source
+        self.host.sources[source.name] = source
 
     def describe(self, model: WeakModel) -> None:
         self.model = model
@@ -364,19 +362,19 @@ class Monitor:
 
     def regroup(self, ranks: Ranks) -> None:
         """Continues among other processes, as a restarted job would."""
-        self.ranks = self._host.ranks = ranks
-        self.core.regroup()
+        self.ranks = self.host.ranks = ranks
+        self.driver.regroup()
         self.configure(self.settings)
 
     # The steps
 
     def before_step(self) -> None:
-        for source in self._host.all_sources():
+        for source in self.host.all_sources():
             self.take(source.name, source.before_step(self))
 
     def after_step(self, step: Step) -> None:
-        self.reporter.begin_findings(step.number)
-        for source in self._host.all_sources():
+        self.driver.after_reduction(step)
+        for source in self.host.all_sources():
             with source.containing_errors():
                 self.take(source.name, source.after_step(self, step))
         self.reporter.end_findings(step.number)
@@ -384,29 +382,18 @@ class Monitor:
             self._loads.follow(self.optimizers.all())
 
     def before_close(self) -> None:
-        for source in self._host.all_sources():
+        self.driver.before_close()
+        for source in self.host.all_sources():
             self.take(source.name, source.before_close(self))
 
     def finish(self) -> None:
-        for source in self._host.all_sources():
+        for source in self.host.all_sources():
             self.take(source.name, source.finish(self))
 
     def act(self) -> None:
         """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError."""
         self._handled = identity_of(sys.exc_info()[1])
-        self.handle_faulty_devices()
-        on_fault, sources = self.settings.on_fault, self._host.all_sources()
-        for source in sources:
-            self.take(source.name, source.before_action(self))
-        must_wait = self.record.stops(on_fault) and any(each.delays_stop() for each in sources)
-        self.core.act(may_stop=not must_wait)
-
-    def handle_faulty_devices(self) -> None:
-        """A function gets only confirmed devices, as it may drain a host or leave out a rank."""
-        function = self.settings.on_faulty_device
-        while (confirmed := self.core.before_action()) and function is not None:
-            self.verdicts.note_handled(confirmed[0])
-            function(confirmed[0])
+        self.driver.before_pass()
 
     def is_failure(self, error: BaseException | None) -> bool:
         """Returns False for an exception in whose handler the program has trained."""
@@ -434,8 +421,7 @@ class Monitor:
                 case CheckEnded(step, devices):
                     self.checks.conclude(step, devices, [each.name for each in self.inspections()])
                 case _:
-                    known = self._host.sources.get(source)
-                    self.core.take(source, finding, known is not None and known.is_of_subgroup)
+                    self.core.take(source, finding)
 
     def record_warning(self, warning: Logged) -> None:
         """Takes what this rank has logged or raised outside of the sources, from any thread."""
@@ -446,7 +432,7 @@ class Monitor:
 
     def inspections(self, all: bool = False) -> list[Inspection]:
         """With `all`, it includes those that do not apply to the job so far."""
-        found = (each for each in self._host.all_sources() if isinstance(each, Inspection))
+        found = (each for each in self.host.all_sources() if isinstance(each, Inspection))
         return [each for each in found if all or each.applies(self)]
 
     def moment(self, step: int) -> Moment:
@@ -469,7 +455,7 @@ class Monitor:
 
     def state_dict(self) -> dict[str, Any]:
         allow_missing_state()
-        for source in self._host.all_sources():
+        for source in self.host.all_sources():
             source.before_save(self)
         return self.core.saved()
 
@@ -485,5 +471,6 @@ class Monitor:
             self.reporter.write("optimizer_loaded")
 
     def note_load(self) -> None:
+        self.driver.after_load()
         for each in self.inspections(all=True):
             each.after_load()

@@ -20,15 +20,16 @@ from byzccl._collectives.communicator import Communicator
 from byzccl._collectives.voters import Voters
 from byzccl._messages import say
 from byzccl._monitor.job import Job, Reductions
-from byzccl._monitor.monitor import Monitor
+from byzccl._monitor.monitor import KnownFaults, Monitor
 from byzccl._monitor.saved import Saved, optional_count
 from byzccl._monitor.sources.confirmation import Confirmation
-from byzccl._monitor.sources.driver import Driver
-from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.meetings import Meetings
 from byzccl._monitor.sources.saves import Saves
+from byzccl._monitor.sources.stalls import Stalls
+from byzccl._monitor.sources.start import Start
 from byzccl._monitor.sources.update_guard import UpdateGuard
+from byzccl._monitor.sources.updates import Updates
 from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
 from byzccl._monitor.verifier.other_groups import OtherGroups
 from byzccl._monitor.verifier.saving import Saving
@@ -92,15 +93,16 @@ class Robust(Saving):
         """Whether only some of the ranks hold some parameters, as under expert parallelism."""
         self._probes: Probes | None = None
         self._verification: WatchedChecks | None = None
-        self._non_finite: list[_C.NonFiniteGradients] = []
+        self._update_guard: UpdateGuard | None = None
 
     def _begin_job(self, reductions: Reductions, voters: Voters) -> None:
         """Starts the monitor, with the default watch and the sources that need no option."""
         self._job = Job(self, reductions, voters)
         self._watch = Watch(self, reductions, voters, on_exceed="warn")
-        values = FiniteValues()
-        self._driver = Driver(self._job, values, self._non_finite, self.enforce)
-        for source in values, self._driver, KnownFaults():
+        values, exclusions = FiniteValues(), self._job.exclusions
+        self._stalls = self._job.monitor.host.stalls = Stalls(values, lambda: exclusions.are_fixed)
+        self._updates = Updates(self._job)
+        for source in values, self._updates, KnownFaults():
             self._job.monitor.add(source)
         job = weakref.proxy(self._job)
         self._meetings = Meetings(lambda: job.voters.lost_ranks())
@@ -295,20 +297,18 @@ class Robust(Saving):
             self._job.monitor.open_log(self._job.monitor.settings.log)
             if self._guards_updates(arguments):
                 exclusions = self._job.exclusions
-                guard = UpdateGuard(
+                self._update_guard = UpdateGuard(
                     self._job.optimizers,
                     self.enforce,
-                    has_monitor=True,
+                    self._job.monitor.driver,
                     is_replayed=lambda: exclusions.are_fixed,
-                    lasting=self._driver.lasting,
+                    lasting=self._updates.lasting,
                 )
-                self._job.monitor.add(guard)
-                self._driver.own_run = guard.run
             if settings.on_fault == "raise_if_damaged":
-                self._job.monitor.add(RepeatedFailures())
+                self._job.monitor.host.start = Start()
             if settings.verify_every:
                 self._verification = WatchedChecks(self._job)
-                self._driver.follow_suspect = self._verification.follow_suspect
+                self._stalls.follow_suspect = self._verification.follow_suspect
                 self._meetings.pause = self._verification.core.pause
                 self._model_check.checks = self._verification
                 self._job.monitor.add(self._verification)

@@ -136,7 +136,7 @@ class Robust(_robust.Robust):
         self._begin_job(self._hook, voters)
         self._statistics = RunningStatistics(model.module, step.enforce, self._job, "wrapped")
         self._statistics.follow(model, has_pre_hook=True)
-        self._non_finite.append(self._hook.non_finite_gradients)
+        self._updates.follow(self._hook.non_finite_gradients)
         self._job.read_error = self._hook.error
         self._root, self._guard = described.weak.root, ReplicaGuard(described.weak, communicator)
         self._job.describe(described.weak)

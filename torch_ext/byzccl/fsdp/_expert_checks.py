@@ -64,7 +64,7 @@ class ExpertReports(Inspection):
         names = "altered_gradients", "wrong_sums", "discarded_sums", "wrong_collectives"
         return {name: sum(getattr(each, name) for each in groups) for name in names}
 
-    def resume(self, counters: Mapping[str, int]) -> None:
+    def resume(self) -> None:
         self._own, self._judged, self._next = _Seen(), {}, self._watched.counts().passes
         self._altered_steps = 0
 

@@ -63,7 +63,7 @@ class Robust(_robust.Robust):
         watched = self._selections.watched
         optimizers = ModelOptimizers(lambda: watched.begun)
         optimizers.follow(model.root(), model.parameter_ids)
-        self._update_guard = UpdateGuard(optimizers, self.enforce, has_monitor=False)
+        self._update_guard = UpdateGuard(optimizers, self.enforce)
 
     def _add_experts(self, communicator: Communicator) -> Selections:
         """Returns the selections for the parameters that only the ranks of `communicator` hold."""

@@ -45,7 +45,8 @@ class _Steps:
         self._replicas = [mesh.replicas for mesh in meshes if mesh.replicas is not None]
         self._isolations = [mesh.isolation for mesh in meshes]
         self._narrowings = [mesh.narrowing for mesh in meshes if mesh.narrowing is not None]
-        robust._non_finite += [each.core for each in self._isolations]
+        for each in self._isolations if robust._watch is not None else ():
+            robust._updates.follow(each.core)
         self._selections = robust._selections
         self._passes = self._selections.passes
         self._coverage = coverage.Coverage([model])

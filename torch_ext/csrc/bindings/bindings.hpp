@@ -128,6 +128,7 @@ void bind_health_inspections(py::module_& m);
 void bind_health_replicas(py::module_& m);
 void bind_health_checks(py::module_& m);
 void bind_health_loop(py::module_& m);
+void bind_health_driver(py::module_& m);
 void bind_health_views(py::module_& m);
 
 /// Adds Node.

@@ -8,6 +8,8 @@
 
 #include <byzccl/warning.hpp>
 #include <deque>
+#include <functional>
+#include <memory>
 #include <string>
 #include <type_traits>
 #include <unordered_map>
@@ -18,6 +20,7 @@
 #include "csrc/health/json.hpp"
 #include "csrc/health/ranks.hpp"
 #include "csrc/health/step.hpp"
+#include "csrc/store/key_store.hpp"
 
 namespace byzccl::torch {
 
@@ -63,6 +66,13 @@ health::Diagnoses diagnoses_of(const py::object& by_rank);
 health::OnFault on_fault_of(py::handle name);
 /// Converts a byzccl._base.ranks.Ranks. Its functions take the GIL.
 health::Ranks ranks_of(py::handle ranks);
+/// `current` returns such an object with the same numbers as `given`.
+health::Ranks ranks_through(py::handle given, const std::function<py::object()>& current);
+/// Converts a _C.TimedStore, and keeps it alive.
+std::shared_ptr<recovery::KeyStore> store_of(const py::object& store);
+py::object python_verdict(const health::Verdict& verdict);
+/// Runs a call that may stop the job. Python's error has the last clean step in all units.
+void may_stop(const health::Monitor& monitor, const std::function<void()>& call);
 
 /// Converts the reports by rank. It converts an object that ranks share only once.
 template <class Report>

@@ -13,12 +13,8 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/health/inspections/earlier_runs.hpp"
-#include "csrc/health/inspections/gradient_notices.hpp"
-#include "csrc/health/inspections/stalls.hpp"
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/bindings/health.hpp"
-#include "torch_ext/csrc/replicas/driver.hpp"
 #include "torch_ext/csrc/replicas/finite_values.hpp"
 #include "torch_ext/csrc/replicas/verifier_findings.hpp"
 
@@ -106,62 +102,6 @@ void bind_finite_values(py::module_& m) {
       .def("after_load", &FiniteValues::after_load);
 }
 
-void bind_stalls(py::module_& m) {
-  using health::Stalls;
-  py::class_<Stalls> stalls(m, "Stalls");
-  stalls.def(py::init<>())
-      .def(
-          "after_step",
-          [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& search,
-             const py::object& is_stalled_alone, const py::object& have_all_looked) {
-            return self.after_step(
-                monitor, {step, {}},
-                {.search = borrowed<std::optional<Damage>>(search),
-                 .is_stalled_alone = borrowed<bool>(is_stalled_alone),
-                 .have_all_looked = borrowed<bool, const std::string&>(have_all_looked)});
-          },
-          "monitor"_a, "step"_a, "search"_a, "is_stalled_alone"_a, "have_all_looked"_a)
-      .def(
-          "look_now",
-          [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& search,
-             bool is_final) {
-            return self.look_now(monitor, step, {borrowed<std::optional<Damage>>(search)},
-                                 is_final);
-          },
-          "monitor"_a, "step"_a, "search"_a, "is_final"_a)
-      .def("resume", &Stalls::resume);
-  m.attr("STALL_PERIOD") = Stalls::kPeriod;
-}
-
-void bind_earlier_runs(py::module_& m) {
-  using health::RepeatedFailures;
-  m.def(
-      "known_faults_inspection",
-      [](const Monitor& monitor, const py::object& machines) {
-        return replicas::known_faults_inspection(
-            monitor, [machines] { return as<std::vector<health::Machine>>(py::list(machines)); });
-      },
-      "monitor"_a, "machines"_a);
-  py::class_<RepeatedFailures>(m, "RepeatedFailures")
-      .def(py::init<>())
-      .def(
-          "ask",
-          [](RepeatedFailures& self, const Monitor& monitor, const std::string& weights,
-             const std::string& options, const py::object& start) {
-            return self.ask(monitor, {weights, options, borrowed<std::string>(start)});
-          },
-          "monitor"_a, "weights"_a, "options"_a, "start"_a)
-      .def("before_action", &RepeatedFailures::before_action, "monitor"_a)
-      .def(
-          "before_stop",
-          [](const RepeatedFailures& self, const Monitor& monitor, std::int64_t step,
-             const std::string& weights, const std::string& options, const py::object& start) {
-            return self.before_stop(monitor, step,
-                                    {weights, options, borrowed<std::string>(start)});
-          },
-          "monitor"_a, "step"_a, "weights"_a, "options"_a, "start"_a);
-}
-
 /// Converts a byzccl._monitor.verifier.shared_messages.WrongCall, or a _C.WrongCollective.
 WrongCollective wrong_call_of(const py::handle& call) {
   return {.step = call.attr("step").cast<std::int64_t>(),
@@ -197,29 +137,11 @@ void bind_verifier_findings(py::module_& m) {
       "step"_a, "problem"_a);
 }
 
-void bind_gradient_notices(py::module_& m) {
-  using health::GuardNotices;
-  py::class_<GuardNotices>(m, "GuardNotices")
-      .def(py::init<bool>(), "enforces"_a)
-      .def(
-          "after_step",
-          [](GuardNotices& self, const Monitor& monitor, std::int64_t step,
-             const py::object& reports, std::int64_t non_finite) {
-            CoreReports core(reports);
-            return self.after_step(monitor, {step, std::move(core.all)}, non_finite);
-          },
-          "monitor"_a, "step"_a, "reports"_a, "non_finite"_a)
-      .def("before_close", &GuardNotices::before_close, "monitor"_a, "non_finite"_a);
-}
-
 }  // namespace
 
 void bind_health_inspections(py::module_& m) {
   bind_finite_values(m);
-  bind_stalls(m);
-  bind_earlier_runs(m);
   bind_verifier_findings(m);
-  bind_gradient_notices(m);
 }
 
 }  // namespace byzccl::torch

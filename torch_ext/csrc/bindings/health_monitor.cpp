@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Binds the monitor and its parts, and lets Python be its host.
+// Binds the monitor and its parts, for the sources that Python adds to those of the Driver.
 
 #include <pybind11/stl/filesystem.h>
 
@@ -7,7 +7,6 @@
 #include <string>
 #include <utility>
 
-#include "csrc/health/inspections/saves.hpp"
 #include "csrc/health/monitor.hpp"
 #include "csrc/health/new_checkpoint.hpp"
 #include "torch_ext/csrc/bindings/health.hpp"
@@ -31,10 +30,6 @@ Evidence evidence_in(const Finding& finding) {
 py::object python_moment(const std::optional<Moment>& moment) {
   if (!moment) return py::none();
   return class_of("byzccl._monitor.advice", "Moment")(*python_of(Json(*moment)));
-}
-
-py::object python_verdict(const Verdict& verdict) {
-  return construct("byzccl._base.verdict", "Verdict", verdict);
 }
 
 py::list python_verdicts(const std::vector<Verdict>& verdicts) {
@@ -72,115 +67,6 @@ std::shared_ptr<py::object> kept_alive(py::object object) {
             const py::gil_scoped_acquire gil;
             delete kept;
           }};
-}
-
-std::shared_ptr<recovery::KeyStore> store_of(const py::object& store) {
-  return {kept_alive(store), &store.cast<TimedStore&>()};
-}
-
-/// `current` returns a byzccl._base.ranks.Ranks with the same numbers as `given`.
-Ranks ranks_through(py::handle given, const std::function<py::object()>& current) {
-  return {.job_ranks = as<std::vector<int>>(given.attr("job_ranks")),
-          .own = given.attr("own").cast<int>(),
-          .machine =
-              [current](int rank) {
-                const py::gil_scoped_acquire gil;
-                return as<Machine>(py::object(current().attr("machines")[py::int_(rank)]));
-              },
-          .lowest =
-              [current] {
-                const py::gil_scoped_acquire gil;
-                return current().attr("lowest")().cast<int>();
-              },
-          .per_row = given.attr("per_row").cast<int>(),
-          .subgroups = given.attr("subgroups").cast<int>()};
-}
-
-/// Calls a byzccl._monitor.monitor.Host, which it holds weakly, because the garbage collector does
-/// not see the references of C++.
-class PythonHost : public Host {
- public:
-  explicit PythonHost(const py::object& host) : host_(host) {}
-
-  Ranks ranks() const {
-    return ranks_through(host().attr("ranks"), [this] { return py::object(host().attr("ranks")); });
-  }
-
-  Language language() const override { return Language::kPython; }
-  void log(const Warning& warning, Level level) override {
-    class_of("byzccl._messages", "emit")(python_warning(warning), static_cast<int>(level));
-  }
-  void block(const std::function<void()>& work) override {
-    if (PyGILState_Check() == 0) return work();
-    const py::gil_scoped_release release;
-    work();
-  }
-  void deliver_mail() override { host().attr("deliver_mail")(); }
-  bool has_rule() override { return !host().attr("gradients").is_none(); }
-  bool exclude(int row) override {
-    return has_rule() && host().attr("gradients").attr("exclude")(row).cast<bool>();
-  }
-  void include(int row) override {
-    if (has_rule()) host().attr("gradients").attr("include")(row);
-  }
-  bool has_shards() override { return host().attr("has_shards")().cast<bool>(); }
-  std::int64_t reductions_per_update() override {
-    return host().attr("reductions_per_update")().cast<std::int64_t>();
-  }
-  void watch_saves() override { host().attr("watch_saves")(); }
-  Metrics metrics() override {
-    Metrics all;
-    for (const py::handle of_source : host().attr("metrics")()) {
-      for (const auto& [name, value] : py::dict(py::cast<py::object>(of_source)))
-        all[name.cast<std::string>()] += value.cast<double>();
-    }
-    return all;
-  }
-  Counters counters() override {
-    Counters all;
-    for (const auto& [name, value] : py::dict(host().attr("counters")()))
-      all[name.cast<std::string>()] = value.cast<std::int64_t>();
-    return all;
-  }
-  void resume(const Counters& counters, bool has_loaded) override {
-    py::dict all;
-    for (const auto& [name, value] : counters) all[py::str(name)] = value;
-    host().attr("resume")(all, has_loaded);
-  }
-  void before_stop(std::int64_t step) override { host().attr("before_stop")(step); }
-  Json log_header() override { return json_of(host().attr("log_header")()); }
-  Path own_log(const Path& path) override { return host().attr("own_log")(path).cast<Path>(); }
-  void repeat_entries(std::int64_t since) override { host().attr("repeat_entries")(since); }
-
- private:
-  py::object host() const {
-    py::object alive = host_();
-    if (alive.is_none()) throw Error("the monitor's job has ended");
-    return alive;
-  }
-
-  py::weakref host_;
-};
-
-struct PythonMonitor : PythonHost, Monitor {
-  explicit PythonMonitor(const py::object& given)
-      : PythonHost(given), Monitor(*this, PythonHost::ranks()) {}
-};
-
-/// Runs a call that may stop the job. Python's error has the last clean step in all units.
-void may_stop(const Monitor& monitor, const std::function<void()>& call) {
-  try {
-    call();
-  } catch (const FaultyDeviceError& error) {
-    const char* name = "FaultyDeviceError";
-    if (dynamic_cast<const CollectiveError*>(&error) != nullptr) name = "CollectiveError";
-    if (dynamic_cast<const DamagedModelError*>(&error) != nullptr) name = "DamagedModelError";
-    const Moment clean = monitor.record().clean().value_or(Moment());
-    const py::object type = class_of("byzccl.errors", name);
-    py::set_error(type, type(Json(error.what()), python_verdicts(error.verdicts()),
-                             error.last_clean_step(), clean.time, clean.optimizer_step));
-    throw py::error_already_set();
-  }
 }
 
 void translate_health_error(std::exception_ptr thrown) {
@@ -268,7 +154,6 @@ void bind_reporter(py::module_& m) {
           },
           py::arg("store"), py::arg("mail"), py::arg("reads"))
       .def("start_log", &Reporter::start_log)
-      .def("begin_findings", &Reporter::begin_findings, py::arg("step"))
       .def("end_findings", &Reporter::end_findings, py::arg("step"))
       .def(
           "tell", [](Reporter& x, const py::object& notice) { return x.tell(notice_of(notice)); },
@@ -299,10 +184,6 @@ void bind_verdicts(py::module_& m) {
                              [](const Verdicts& x) { return joined({}, x.last_attempt()); })
       .def("recall_faults", &Verdicts::recall_faults, py::arg("log"))
       .def("note_shards", &Verdicts::note_shards)
-      .def(
-          "note_handled",
-          [](Verdicts& x, const Json& verdict) { x.note_handled(verdict.get<Verdict>()); },
-          py::arg("verdict"))
       .def(
           "verdict",
           [](const Verdicts& x, int rank) {
@@ -335,8 +216,6 @@ void bind_verdicts(py::module_& m) {
             x.list_hosts(verdicts.get<std::vector<Verdict>>(), path);
           },
           py::arg("verdicts"), py::arg("path"))
-      .def("release", &Verdicts::release, py::arg("rank"))
-      .def("release_collective", &Verdicts::release_collective)
       .def("known_faults", [](const Verdicts& x) {
         return python_with(Json::array({x.known_faults(), x.listed_hosts()}), true);
       });
@@ -362,11 +241,7 @@ void bind_checks(py::module_& m) {
 }
 
 void bind_monitor(py::module_& m) {
-  py::class_<Monitor, std::shared_ptr<Monitor>>(m, "Monitor")
-      .def(py::init([](const py::object& host) {
-             return std::shared_ptr<Monitor>(std::make_shared<PythonMonitor>(host));
-           }),
-           py::arg("host"))
+  py::class_<Monitor>(m, "Monitor")
       .def_property_readonly("record", &Monitor::record)
       .def_property_readonly("reporter", py::overload_cast<>(&Monitor::reporter))
       .def_property_readonly("verdicts", py::overload_cast<>(&Monitor::verdicts))
@@ -379,10 +254,6 @@ void bind_monitor(py::module_& m) {
           [](Monitor& x, const py::object& settings) { x.configure(settings_of(settings)); },
           py::arg("settings"))
       .def("open_log", &Monitor::open_log, py::arg("path"))
-      .def("before_action", [](Monitor& x) { return python_verdicts(x.before_action()); })
-      .def(
-          "act", [](Monitor& x, bool stops) { may_stop(x, [&] { x.act(stops); }); },
-          py::arg("may_stop"))
       .def("stop_if_damaged", [](Monitor& x) { may_stop(x, [&] { x.stop_if_damaged(); }); })
       .def(
           "close",
@@ -391,8 +262,12 @@ void bind_monitor(py::module_& m) {
             may_stop(x, [&] { x.close(warning, is_stop, stops); });
           },
           py::arg("error"), py::arg("is_stop"), py::arg("may_stop"))
-      .def("take", &Monitor::take, py::arg("source"), py::arg("finding"),
-           py::arg("is_of_subgroup") = false)
+      .def(
+          "take",
+          [](Monitor& x, const std::string& source, const Finding& found) {
+            x.take(source, found);
+          },
+          py::arg("source"), py::arg("finding"))
       .def("allow_damage", &Monitor::allow_damage, py::arg("step"))
       .def("end_allowance", &Monitor::end_allowance, py::arg("step"))
       .def_property_readonly("has_stopped", &Monitor::has_stopped)
@@ -404,35 +279,11 @@ void bind_monitor(py::module_& m) {
       .def(
           "resume", [](Monitor& x, const Json& state) { x.resume(state.get<Saved>()); },
           py::arg("state"))
-      .def("regroup",
-           [](Monitor& x) { x.regroup(static_cast<PythonMonitor&>(x).PythonHost::ranks()); })
       .def("align", &Monitor::align, py::arg("has_resumed"))
       .def("rewind", &Monitor::rewind, py::arg("step"));
 }
 
-void bind_saves(py::module_& m) {
-  py::class_<Saves>(m, "Saves")
-      .def(py::init<>())
-      .def(
-          "before_save",
-          [](Saves& saves, Monitor& x, Step step, Step update, bool is_certain,
-             const py::object& search, const py::object& reports) {
-            const auto found = [&] { return search().cast<std::optional<Damage>>(); };
-            const auto sums = [&](bool may_wait) {
-              Saves::Sums all;
-              for (const auto& [number, report] :
-                   reports(may_wait).cast<std::vector<std::pair<Step, py::object>>>()) {
-                all.emplace_back(number, CoreReports(py::make_tuple(report)).all.front()->check);
-              }
-              return all;
-            };
-            std::optional<Step> wrong;
-            may_stop(
-                x, [&] { wrong = saves.before_save(x, {step, update, is_certain}, found, sums); });
-            return wrong;
-          },
-          py::arg("monitor"), py::arg("step"), py::arg("update"), py::arg("is_certain"),
-          py::arg("search"), py::arg("reports"));
+void bind_new_checkpoint(py::module_& m) {
   py::class_<NewCheckpoint>(m, "NewCheckpoint")
       .def(py::init<Reporter&, Path, Step>(), py::arg("reporter"), py::arg("path"), py::arg("step"),
            py::keep_alive<1, 2>())
@@ -444,6 +295,46 @@ void bind_saves(py::module_& m) {
 }
 
 }  // namespace
+
+py::object python_verdict(const Verdict& verdict) {
+  return construct("byzccl._base.verdict", "Verdict", verdict);
+}
+
+void may_stop(const Monitor& monitor, const std::function<void()>& call) {
+  try {
+    call();
+  } catch (const FaultyDeviceError& error) {
+    const char* name = "FaultyDeviceError";
+    if (dynamic_cast<const CollectiveError*>(&error) != nullptr) name = "CollectiveError";
+    if (dynamic_cast<const DamagedModelError*>(&error) != nullptr) name = "DamagedModelError";
+    const Moment clean = monitor.record().clean().value_or(Moment());
+    const py::object type = class_of("byzccl.errors", name);
+    py::set_error(type, type(Json(error.what()), python_verdicts(error.verdicts()),
+                             error.last_clean_step(), clean.time, clean.optimizer_step));
+    throw py::error_already_set();
+  }
+}
+
+Ranks ranks_through(py::handle given, const std::function<py::object()>& current) {
+  return {.job_ranks = as<std::vector<int>>(given.attr("job_ranks")),
+          .own = given.attr("own").cast<int>(),
+          .machine =
+              [current](int rank) {
+                const py::gil_scoped_acquire gil;
+                return as<Machine>(py::object(current().attr("machines")[py::int_(rank)]));
+              },
+          .lowest =
+              [current] {
+                const py::gil_scoped_acquire gil;
+                return current().attr("lowest")().cast<int>();
+              },
+          .per_row = given.attr("per_row").cast<int>(),
+          .subgroups = given.attr("subgroups").cast<int>()};
+}
+
+std::shared_ptr<recovery::KeyStore> store_of(const py::object& store) {
+  return {kept_alive(store), &store.cast<TimedStore&>()};
+}
 
 health::Ranks ranks_of(py::handle ranks) {
   return ranks_through(ranks, [kept = kept_alive(py::cast<py::object>(ranks))] { return *kept; });
@@ -457,7 +348,7 @@ void bind_health_monitor(py::module_& m) {
   bind_verdicts(m);
   bind_checks(m);
   bind_monitor(m);
-  bind_saves(m);
+  bind_new_checkpoint(m);
 }
 
 }  // namespace byzccl::torch

@@ -372,6 +372,7 @@ void bind_module(py::module_& m) {
   bind_health_replicas(m);
   bind_health_checks(m);
   bind_health_loop(m);
+  bind_health_driver(m);
   bind_health_views(m);
   bind_reducer(m);
   bind_backend(m);

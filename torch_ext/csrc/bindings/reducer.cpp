@@ -166,9 +166,7 @@ void bind_update_guard(py::module_& m) {
           },
           py::arg("gradients"), py::arg("first_parameter"), py::arg("has_new_gradients"),
           py::arg("is_replayed"), py::arg("found_inf"), py::arg("lasting"), NoGil())
-      .def("non_finite", &GuardedUpdates::non_finite, NoGil())
-      .def("lost_in_a_row", &GuardedUpdates::lost_in_a_row, NoGil())
-      .def("after_load", &GuardedUpdates::after_load, NoGil());
+      .def("non_finite", &GuardedUpdates::non_finite, NoGil());
 }
 
 void bind_non_finite_gradients(py::module_& m) {
@@ -188,12 +186,10 @@ void bind_non_finite_gradients(py::module_& m) {
       .def_property_readonly("isolates",
                              [](const Self& self) { return self.mode() == Self::Mode::kIsolate; })
       .def("note_loss_scaler", &Self::note_loss_scaler)
-      .def("take_shown_overflow", &Self::take_shown_overflow)
       .def("look", &Self::look, py::arg("parameters"), py::arg("gradients"), NoGil())
       .def("set_aside", &Self::set_aside, py::arg("communicator"), py::arg("ballot"),
            py::arg("parameters"), py::arg("gradients"), NoGil())
-      .def("restore", &Self::restore, py::arg("aside"), py::arg("results"), NoGil())
-      .def("end_update", &Self::end_update, py::arg("was_applied"), NoGil());
+      .def("restore", &Self::restore, py::arg("aside"), py::arg("results"), NoGil());
 }
 
 }  // namespace

@@ -317,7 +317,7 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
                  describe_host_work("the loss scale of float16"));
     buffers_->undo_damage(tensors_.buffers);
     if (const auto count = buffers_->take_news())
-      monitor_->core().reporter().say("statistics-restored", {{"count", *count}});
+      monitor_->monitor().reporter().say("statistics-restored", {{"count", *count}});
     monitor_->before_backward(captures);
     warn_of_unscaled_pass();
     precision_->run(loss, reducer_->tensors(), /*is_local=*/false, [&](const at::Tensor& scaled) {
@@ -325,7 +325,7 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
       precision_->note_reduction();
       is_captured_ |= captures;
       if (const auto obstacle = buffers_->take_obstacle())
-        monitor_->core().reporter().tell(
+        monitor_->monitor().reporter().tell(
             {"buffers-not-shared", std::nullopt, {{"obstacle", *obstacle}}});
       monitor_->after_backward(captures);
     });
@@ -349,7 +349,7 @@ void RobustDataParallel::warn_of_unscaled_pass() {
   const std::int64_t passes = passes_->local_passes();
   if (precision_->scales() && std::exchange(scaled_passes_, passes) != passes &&
       passes_->has_local_gradients())
-    monitor_->core().reporter().tell({"pass-not-scaled"});
+    monitor_->monitor().reporter().tell({"pass-not-scaled"});
 }
 
 bool RobustDataParallel::step(::torch::optim::Optimizer& optimizer) {
@@ -408,8 +408,8 @@ void RobustDataParallel::check_local_update() {
 void RobustDataParallel::warn_of_bypass() {
   if (communicator_->size() == 1 || reducer_->replicated().empty()) return;
   if (std::exchange(has_warned_of_bypass_, true)) return;
-  monitor_->core().reporter().say("reduction-bypassed",
-                                  {{"optimizer", "the loop"}, {"case", "c++"}});
+  monitor_->monitor().reporter().say("reduction-bypassed",
+                                     {{"optimizer", "the loop"}, {"case", "c++"}});
 }
 
 void RobustDataParallel::reduce(const at::Tensor& loss) {
@@ -467,14 +467,14 @@ void RobustDataParallel::save_checkpoint(
     const std::function<void(const std::filesystem::path&)>& write) {
   if (refresh_) refresh_(tensors_);
   monitor_->before_save(/*is_certain=*/true);
-  health::NewCheckpoint checkpoint(monitor_->core().reporter(), path, steps());
+  health::NewCheckpoint checkpoint(monitor_->monitor().reporter(), path, steps());
   write(health::NewCheckpoint::unfinished(path));
   checkpoint.finish();
 }
 
 void RobustDataParallel::allow_damage(const std::function<void()>& work) {
-  monitor_->core().allow_damage(steps());
-  const auto at_end = c10::make_scope_exit([this] { monitor_->core().end_allowance(steps()); });
+  monitor_->monitor().allow_damage(steps());
+  const auto at_end = c10::make_scope_exit([this] { monitor_->monitor().end_allowance(steps()); });
   work();
 }
 
@@ -488,7 +488,7 @@ void RobustDataParallel::load(::torch::serialize::InputArchive& archive) {
   load_state(saved, state());
   buffers_->assume_agreed(tensors_.buffers);
   monitor_->load(saved.steps, health);
-  for (const health::Notice& notice : saved.notices) monitor_->core().reporter().tell(notice);
+  for (const health::Notice& notice : saved.notices) monitor_->monitor().reporter().tell(notice);
 }
 
 bool RobustDataParallel::check_model(std::chrono::milliseconds timeout) {
@@ -503,7 +503,7 @@ std::vector<health::RankRecord> RobustDataParallel::suspects() { return monitor_
 std::vector<health::RankRecord> RobustDataParallel::ranks() { return monitor_->ranks(); }
 
 std::map<std::string, double> RobustDataParallel::metrics() const {
-  const health::Metrics all = monitor_->core().reporter().metrics();
+  const health::Metrics all = monitor_->monitor().reporter().metrics();
   return {all.begin(), all.end()};
 }
 
@@ -526,7 +526,7 @@ VerifiedCollectives RobustDataParallel::verified_collectives() const {
 }
 
 std::optional<std::int64_t> RobustDataParallel::last_clean_step() const {
-  const std::optional<health::Moment> clean = monitor_->core().record().clean();
+  const std::optional<health::Moment> clean = monitor_->monitor().record().clean();
   return clean ? std::optional(clean->step) : std::nullopt;
 }
 

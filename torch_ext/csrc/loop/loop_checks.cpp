@@ -7,7 +7,6 @@
 #include <cmath>
 #include <utility>
 
-#include "csrc/health/inspections/earlier_runs.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/replicas/own_errors.hpp"
 #include "torch_ext/csrc/replicas/repair.hpp"
@@ -50,11 +49,11 @@ LoopChecks::Pause::~Pause() {
   if (--checks_.pauses_ == 0 && checks_.verifier_) checks_.verifier_->pause(false);
 }
 
-LoopChecks::LoopChecks(health::Monitor& monitor, const LoopJob& job,
-                       const Communicator& communicator, LoopModel& model, replicas::Driver& driver,
+LoopChecks::LoopChecks(replicas::Driver& driver, const LoopJob& job,
+                       const Communicator& communicator, LoopModel& model,
                        std::function<bool()> can_exclude,
                        std::function<void(const WrongCollective&)> note_wrong)
-    : monitor_(monitor),
+    : monitor_(driver.monitor()),
       communicator_(communicator),
       model_(model),
       driver_(driver),
@@ -123,8 +122,7 @@ health::Inspection LoopChecks::replicas_inspection() {
 }
 
 health::Inspections LoopChecks::inspections() {
-  std::vector all{values_inspection(), driver_.inspection(),
-                  replicas::known_faults_inspection(monitor_)};
+  std::vector all{values_inspection(), driver_.lost_updates(), driver_.known_faults()};
   if (communicator_.size() > 1) all.push_back(replicas_inspection());
   return {monitor_, std::move(all), message_of, /*is_incomplete=*/model_.obstacle().has_value()};
 }

@@ -41,8 +41,8 @@ class LoopChecks {
   /// The arguments must outlive it. Without LoopJob::verify(), it has no periodic checks.
   /// @param can_exclude  whether the rule could leave out the gradient of one more faulty device
   /// @param note_wrong   gets each wrong collective
-  LoopChecks(health::Monitor& monitor, const LoopJob& job, const Communicator& communicator,
-             LoopModel& model, replicas::Driver& driver, std::function<bool()> can_exclude,
+  LoopChecks(replicas::Driver& driver, const LoopJob& job, const Communicator& communicator,
+             LoopModel& model, std::function<bool()> can_exclude,
              std::function<void(const WrongCollective&)> note_wrong);
 
   /// It is null without periodic checks.

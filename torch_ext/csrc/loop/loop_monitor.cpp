@@ -80,28 +80,41 @@ std::string hash_of_weights(const NamedTensors& parameters) {
   }
 }
 
+health::Ranks ranks_of(LoopJob& job, const Communicator& communicator) {
+  const CommunicatorOptions& options = communicator.options();
+  std::vector<int> numbers(communicator.size());
+  std::ranges::iota(numbers, 0);
+  const auto lowest = [&communicator] { return communicator.members()->ranks.front(); };
+  return {.job_ranks = JobRanks(options.job_ranks).of_each(numbers),
+          .own = communicator.rank(),
+          .machine = [&job, reads_all = communicator.rank() ==
+                                        0](int rank) { return job.machine(rank, reads_all); },
+          .lowest = communicator.survival() ? std::function<int()>(lowest) : [] { return 0; },
+          .per_row = options.ranks_per_voter * options.parts,
+          .subgroups = subgroups_of(options, communicator.size()).subgroups};
+}
+
 }  // namespace
 
 LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& options)
-    : replica_(replica),
-      enforce_(options.enforce),
+    : Driver(ranks_of(replica.job, replica.communicator), options.enforce),
+      replica_(replica),
       compress_(options.compress),
       on_faulty_device_(options.on_faulty_device),
       on_suspect_(options.on_suspect),
-      monitor_(*this, ranks_of_job()),
       model_(replica.parameters, replica.buffers, replica.reducer, replica.precision.state(),
              replica.communicator.rank() % replica.communicator.options().parts),
-      driver_(enforce_),
-      updates_(monitor_, driver_, replica.hook, replica.parameters, enforce_,
-               !options.discards_non_finite),
+      updates_(*this, replica.parameters, !options.discards_non_finite),
       checks_(
-          monitor_, replica.job, replica.communicator, model_, driver_,
-          [this] { return can_exclude(); },
+          *this, replica.job, replica.communicator, model_, [this] { return can_exclude(); },
           [this](const WrongCollective& wrong) { wrong_collectives_.push_back(wrong); }),
-      outliers_(outliers_job(options.momentum),
-                health::checked_options(options.watch, replica.hook.rule())) {
+      outliers_(std::make_shared<health::Outliers>(
+          outliers_job(options.momentum),
+          health::checked_options(options.watch, replica.hook.rule()))) {
+  watch(outliers_);
+  follow({std::shared_ptr<void>(), &replica.hook.non_finite_gradients()});
   const LoopJob& job = replica.job;
-  const health::Ranks& ranks = monitor_.ranks();
+  const health::Ranks& ranks = monitor().ranks();
   replica.hook.keep_steps_for_monitor();
   const int voters = ranks.size() / ranks.per_row / ranks.subgroups;
   Rule measuring =
@@ -110,44 +123,29 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
   replica.hook.measure(options.measure_every, measuring);
 
   const std::shared_ptr<TimedStore> store = job.timed_store("monitor");
-  monitor_.reporter().connect(store, job.timed_store("mailbox", kMailTimeout), /*reads=*/false);
+  monitor().reporter().connect(store, job.timed_store("mailbox", kMailTimeout), /*reads=*/false);
   const health::Settings& settings = job.settings();
-  monitor_.preset(settings);
+  monitor().preset(settings);
   try {
-    monitor_.open_log(job.log());
+    monitor().open_log(job.log());
   } catch (const std::filesystem::filesystem_error& error) {
     throw Error("the run log cannot be opened: " + health::error_text(error));
   }
-  monitor_.reporter().start_log();
-  monitor_.configure(settings);
+  monitor().reporter().start_log();
+  monitor().configure(settings);
   if (job.shared_log())
-    monitor_.reporter().tell(
+    monitor().reporter().tell(
         {"log-shared", {}, {{"shared", *job.shared_log()}, {"own", *job.log()}}});
   const auto increment = [&](const std::string& key) { return store->increment(key); };
   for (const Warning& each :
        health::compare_variables(*store, increment, ranks.own_job_rank(), ranks.size())) {
-    monitor_.reporter().say(each);
+    monitor().reporter().say(each);
   }
   checks_.begin_step(0);
-  job.warnings()->record_in(&monitor_.reporter());  // last: only the destructor undoes it
+  job.warnings()->record_in(&monitor().reporter());  // last: only the destructor undoes it
 }
 
 LoopMonitor::~LoopMonitor() { replica_.job.warnings()->record_in(nullptr); }
-
-health::Ranks LoopMonitor::ranks_of_job() const {
-  const Communicator& communicator = replica_.communicator;
-  const CommunicatorOptions& options = communicator.options();
-  std::vector<int> numbers(communicator.size());
-  std::ranges::iota(numbers, 0);
-  const auto lowest = [&communicator] { return communicator.members()->ranks.front(); };
-  return {.job_ranks = JobRanks(options.job_ranks).of_each(numbers),
-          .own = communicator.rank(),
-          .machine = [&job = replica_.job, reads_all = communicator.rank() == 0](
-                         int rank) { return job.machine(rank, reads_all); },
-          .lowest = communicator.survival() ? std::function<int()>(lowest) : [] { return 0; },
-          .per_row = options.ranks_per_voter * options.parts,
-          .subgroups = subgroups_of(options, communicator.size()).subgroups};
-}
 
 std::set<int> LoopMonitor::ignored() const {
   const std::vector<int> rows = replica_.hook.ignored();
@@ -165,7 +163,7 @@ health::Outliers::Job LoopMonitor::outliers_job(double momentum) const {
   const auto lost = [&communicator] {
     return communicator.survival() ? communicator.lost() : std::vector<int>();
   };
-  return {.voters = health::voters_of(monitor_.ranks(), momentum, lost),
+  return {.voters = health::voters_of(monitor().ranks(), momentum, lost),
           .is_relative = replica_.is_recipe,
           .store = replica_.job.timed_store("self-reports", health::SelfReports::kStoreLimit),
           .ignored = [this] { return ignored(); },
@@ -181,18 +179,18 @@ void LoopMonitor::deliver_mail() {
   const std::lock_guard lock(mail_mutex_);
   if (mail_.valid() && mail_.wait_for(std::chrono::seconds(0)) != std::future_status::ready) return;
   mail_ = std::async(std::launch::async,
-                     [log = monitor_.reporter().shared_log()] { log->deliver_mail(); });
+                     [log = monitor().reporter().shared_log()] { log->deliver_mail(); });
 }
 
 bool LoopMonitor::can_exclude() const {
-  const health::Ranks& ranks = monitor_.ranks();
+  const health::Ranks& ranks = monitor().ranks();
   const int voters = ranks.size() / ranks.per_row;
-  return !is_captured_ && monitor_.settings().trusts_ranks &&
+  return !is_captured_ && monitor().settings().trusts_ranks &&
          health::can_exclude(replica_.hook.rule(), voters, ignored(), voters, ranks.subgroups);
 }
 
 bool LoopMonitor::exclude(int row) {
-  const health::Ranks& ranks = monitor_.ranks();
+  const health::Ranks& ranks = monitor().ranks();
   const int voters = ranks.size() / ranks.per_row;
   return !is_captured_ &&  // The replays of a CUDA graph would not follow.
          health::can_exclude(replica_.hook.rule(), row, ignored(), voters, ranks.subgroups) &&
@@ -204,39 +202,45 @@ void LoopMonitor::include(int row) {
 }
 
 health::Metrics LoopMonitor::metrics() {
-  health::Metrics all{{"non_finite_updates", static_cast<double>(updates_.non_finite())}};
-  for (const health::Metrics& each : {outliers_.metrics(), driver_.metrics(), checks_.metrics()}) {
-    for (const auto& [name, value] : each) all[name] += value;
-  }
+  health::Metrics all = Driver::metrics();
+  for (const auto& [name, value] : checks_.metrics()) all[name] += value;
   return all;
 }
 
-void LoopMonitor::resume(const health::Counters& counters, bool /*has_loaded*/) {
-  driver_.resume(counters);
-  outliers_.forget_steps();
+void LoopMonitor::resume(const health::Counters& counters, bool has_loaded) {
+  Driver::resume(counters, has_loaded);
+  outliers_->forget_steps();
   model_.forget_optimizers();
   checks_.restart();
 }
 
-void LoopMonitor::before_stop(std::int64_t step) {
-  if (monitor_.settings().on_fault != OnFault::kThrowIfDamaged) return;
-  monitor_.take_all(health::RepeatedFailures::kName, failures_.before_stop(monitor_, step, start_));
+health::Stalls::Loop LoopMonitor::stall_loop() {
+  if (is_captured_) return {};
+  const auto check_now = [this] {
+    const bool can_check = checks_.are_running() && checks_.repairs();
+    if (can_check) checks_.follow_suspect();
+    return can_check;
+  };
+  return {.search = [this] { return is_closed_ ? std::nullopt : checks_.search(); },
+          .check_now = check_now};
 }
 
-health::Json LoopMonitor::log_header() {
-  return outliers_.log_header(to_text(replica_.hook.rule()), enforce_);
+/// The first update shows the optimizers.
+bool LoopMonitor::knows_start() {
+  constexpr std::int64_t kMostPassesOfUpdate = 64;
+  return knows_start_ = updates_.is_guarded() || passes_ > kMostPassesOfUpdate;
+}
+
+void LoopMonitor::on_faulty_device(const health::Verdict& verdict) {
+  if (on_faulty_device_) on_faulty_device_(verdict);
 }
 
 /// The other groups of the job have the same variable.
 std::filesystem::path LoopMonitor::own_log(const std::filesystem::path& path) {
-  const int first = std::ranges::min(monitor_.ranks().job_ranks);
+  const int first = std::ranges::min(monitor().ranks().job_ranks);
   if (first == 0 || !replica_.job.is_log_of_environment()) return path;
   return std::filesystem::path(path).replace_extension(
       concat(".rank", first, path.extension().string()));
-}
-
-void LoopMonitor::repeat_entries(std::int64_t since) {
-  monitor_.take_all(health::Outliers::kName, outliers_.repeat_entries(since));
 }
 
 void LoopMonitor::check_open() const {
@@ -251,39 +255,31 @@ void LoopMonitor::before_backward(bool captures) {
   updates_.before_step(steps());
   checks_.before_pass(steps());
   began_ = {steps(), health::unix_time(), is_captured_ ? std::nullopt : updates_.count()};
-  if (monitor_.settings().on_fault == OnFault::kThrowIfDamaged) {
-    // The weights may be loaded after the constructor, and the first update shows the optimizers.
-    constexpr std::int64_t kMostPassesOfUpdate = 64;
-    if (passes_ == 0 && monitor_.reporter().log().is_open())
-      start_.weights = hash_of_weights(replica_.parameters);
-    const bool has_updated = updates_.is_guarded() || passes_ >= kMostPassesOfUpdate;
-    if (has_updated && !std::exchange(has_asked_, true))
-      monitor_.take_all(health::RepeatedFailures::kName, failures_.ask(monitor_, start_));
+  // The weights may be loaded after the constructor.
+  if (passes_++ == 0 && monitor().settings().on_fault == OnFault::kThrowIfDamaged &&
+      monitor().reporter().log().is_open()) {
+    start_.weights = hash_of_weights(replica_.parameters);
   }
-  ++passes_;
   act();
 }
 
-void LoopMonitor::handle_faulty_devices() {
-  for (const health::Verdict& verdict : monitor_.before_action()) {
-    monitor_.verdicts().note_handled(verdict);
-    if (on_faulty_device_) on_faulty_device_(verdict);
+void LoopMonitor::act() {
+  before_pass();
+  outliers_->act(monitor());
+}
+
+void LoopMonitor::call_on_suspect() {
+  while (const std::optional<health::RankRecord> suspect = outliers_->take_new_suspect()) {
+    if (on_suspect_) on_suspect_(*suspect);
   }
 }
 
-void LoopMonitor::act() {
-  handle_faulty_devices();
-  monitor_.take_all(health::RepeatedFailures::kName, failures_.before_action(monitor_));
-  monitor_.act();
-  outliers_.act(monitor_);
-}
-
 void LoopMonitor::note_capture() {
-  BYZCCL_CHECK(outliers_.options().policy != health::WatchOptions::Policy::kIgnore,
+  BYZCCL_CHECK(outliers_->options().policy != health::WatchOptions::Policy::kIgnore,
                "a CUDA graph cannot capture a step with the policy kIgnore, because its replays "
                "would not follow that");
-  const bool is_monitored = replica_.job.log() || monitor_.settings().on_fault != OnFault::kWarn;
-  if (is_monitored) monitor_.reporter().tell({"replays-unseen"});
+  const bool is_monitored = replica_.job.log() || monitor().settings().on_fault != OnFault::kWarn;
+  if (is_monitored) monitor().reporter().tell({"replays-unseen"});
 }
 
 void LoopMonitor::after_backward(bool captures) {
@@ -295,21 +291,19 @@ void LoopMonitor::after_backward(bool captures) {
     const LoopChecks::Pause pause(checks_);
     checks_.inspect(began_);
     // Among replays, the ranks see the same steps only if they wait for the device.
-    const health::Settings& settings = monitor_.settings();
+    const health::Settings& settings = monitor().settings();
     take_steps(is_captured_ && (settings.verify_every > 0 || settings.on_fault != OnFault::kWarn ||
-                                outliers_.options().throws_on_excess));
+                                outliers_->options().throws_on_excess));
     checks_.collect(step);
     if (!is_in_closure_) checks_.repair();
-    if (checks_.verifier() != nullptr && monitor_.ranks().subgroups == 1) {
-      const auto before = std::exchange(suspects_, outliers_.unconfirmed(monitor_));
+    if (checks_.verifier() != nullptr && monitor().ranks().subgroups == 1) {
+      const auto before = std::exchange(suspects_, outliers_->unconfirmed(monitor()));
       if (!std::ranges::includes(before, suspects_)) checks_.follow_suspect();
     }
-    monitor_.reporter().end_findings(step);
+    monitor().reporter().end_findings(step);
   }
   checks_.begin_step(step + 1);
-  while (const std::optional<health::RankRecord> suspect = outliers_.take_new_suspect()) {
-    if (on_suspect_) on_suspect_(*suspect);
-  }
+  call_on_suspect();
 }
 
 void LoopMonitor::fetch_steps(bool all) {
@@ -327,34 +321,23 @@ void LoopMonitor::take_steps(bool all) {
 }
 
 void LoopMonitor::take_step(std::int64_t number, const StepReport& reduction) {
-  const health::Step step{number, {&reduction.report}};
-  monitor_.reporter().begin_findings(number);
-  outliers_.after_step(monitor_, step, [&](std::size_t) {
-    health::ReductionDetails details{std::nullopt, reduction.deviating_parameter,
-                                     reduction.bucket_names};
+  const auto details = [&](std::size_t) {
+    health::ReductionDetails made{std::nullopt, reduction.deviating_parameter,
+                                  reduction.bucket_names};
     if (const auto& own = reduction.own)
-      details.not_finite = {own->parameter, own->bucket, own->parameters};
-    return details;
-  });
+      made.not_finite = {own->parameter, own->bucket, own->parameters};
+    return made;
+  };
   if (reduction.report.check.is_wrong()) note_wrong_sum(number, reduction.report);
-  replicas::Driver::Loop loop = updates_.after_step(step);
-  if (is_captured_) {
-    // Only the last call of take_steps() tells between which checks a replay has run.
-    loop.updates.replays = std::max<std::int64_t>(number - last_taken_, 0);
-  } else {
-    loop.stalls.search = [this] { return is_closed_ ? std::nullopt : checks_.search(); };
-    loop.stalls.check_now = [this] {
-      const bool can_check = checks_.are_running() && checks_.repairs();
-      if (can_check) checks_.follow_suspect();
-      return can_check;
-    };
-  }
-  driver_.after_reduction(monitor_, step, loop);
+  updates_.note_report(number, reduction.report);
+  // Only the last call of take_steps() tells between which checks a replay has run.
+  const std::int64_t replays = is_captured_ ? std::max<std::int64_t>(number - last_taken_, 0) : 0;
+  after_reduction({number, {&reduction.report}}, details, replays);
 }
 
 void LoopMonitor::note_wrong_sum(std::int64_t step, const Report& report) {
   CheckedResult in_job = report.check;
-  in_job.differing_ranks = JobRanks(monitor_.ranks().job_ranks).of_each(in_job.differing_ranks);
+  in_job.differing_ranks = JobRanks(monitor().ranks().job_ranks).of_each(in_job.differing_ranks);
   const at::ScalarType type =
       compress_.value_or(replica_.reducer.managed().front().second.scalar_type());
   wrong_collectives_.push_back(
@@ -367,7 +350,7 @@ void LoopMonitor::note_wrong_sum(std::int64_t step, const Report& report) {
 void LoopMonitor::note_failure(const std::exception& error) noexcept {
   if (is_closed_ || dynamic_cast<const FaultyDeviceError*>(&error) != nullptr) return;
   try {
-    monitor_.reporter().record_failure(failure_of(error, monitor_.ranks()));
+    monitor().reporter().record_failure(failure_of(error, monitor().ranks()));
   } catch (...) {  // The program gets the first error.
   }
 }
@@ -457,8 +440,8 @@ void LoopMonitor::after_update(::torch::optim::Optimizer& optimizer, bool has_cl
   if (obstacle) {
     has_warned_of_obstacle_ = true;
     const health::Json values{{"optimizer", type_name(optimizer)}, {"reason", *obstacle}};
-    monitor_.take("optimizers",
-                  health::NotCovered{"the state of " + type_name(optimizer),
+    monitor().take("optimizers", health::NotCovered{
+                                     "the state of " + type_name(optimizer),
                                      health::Notice{"optimizer-unreadable", std::nullopt, values}});
   }
   if (is_capturing(replica_.communicator.device())) return;
@@ -468,7 +451,7 @@ void LoopMonitor::after_update(::torch::optim::Optimizer& optimizer, bool has_cl
 
 void LoopMonitor::note_optimizer(::torch::optim::Optimizer& optimizer) {
   constexpr std::size_t kMostNames = 3;
-  if (!has_asked_ && monitor_.settings().on_fault == OnFault::kThrowIfDamaged) {
+  if (!knows_start_ && monitor().settings().on_fault == OnFault::kThrowIfDamaged) {
     start_.options += type_name(optimizer);
     for (const auto& group : optimizer.param_groups()) {
       try {
@@ -484,48 +467,35 @@ void LoopMonitor::note_optimizer(::torch::optim::Optimizer& optimizer) {
   const std::string more =
       names.size() > kMostNames ? concat(" and ", names.size() - kMostNames, " more") : "";
   names.resize(std::min(names.size(), kMostNames));
-  monitor_.reporter().tell({"parameters-outside-model",
-                            std::nullopt,
-                            {{"optimizer", type_name(optimizer)},
-                             {"names", health::join(names, ", ") + more},
-                             {"case", "c++"}}});
+  monitor().reporter().tell({"parameters-outside-model",
+                             std::nullopt,
+                             {{"optimizer", type_name(optimizer)},
+                              {"names", health::join(names, ", ") + more},
+                              {"case", "c++"}}});
 }
 
 void LoopMonitor::poll() {
   check_open();
   const LoopChecks::Pause pause(checks_);
   take_steps(/*all=*/true);
-  updates_.take_notices();
-  monitor_.reporter().end_findings(steps() - 1);
-  while (const std::optional<health::RankRecord> suspect = outliers_.take_new_suspect()) {
-    if (on_suspect_) on_suspect_(*suspect);
-  }
+  report_guard();
+  monitor().reporter().end_findings(steps() - 1);
+  call_on_suspect();
   act();
 }
 
 std::vector<health::RankRecord> LoopMonitor::suspects() {
-  if (outliers_.suspicion().is_blind())
-    monitor_.reporter().tell(
-        {.code = "no-distances", .values = {{"rule", outliers_.rule()}}, .is_local = true});
-  return outliers_.suspects(monitor_);
+  if (outliers_->suspicion().is_blind())
+    monitor().reporter().tell(
+        {.code = "no-distances", .values = {{"rule", outliers_->rule()}}, .is_local = true});
+  return outliers_->suspects(monitor());
 }
 
-std::vector<health::RankRecord> LoopMonitor::ranks() { return outliers_.records(monitor_); }
+std::vector<health::RankRecord> LoopMonitor::ranks() { return outliers_->records(monitor()); }
 
 void LoopMonitor::release(int rank) {
-  if (rank == health::kNoRank && monitor_.verdicts().release_collective())
-    return monitor_.reporter().write("continued", {{"step", steps()}});
-  const int width = monitor_.ranks().per_row;
-  const int voters = monitor_.ranks().size() / width;
-  BYZCCL_CHECK(rank >= 0 && rank < voters, "there is no ", width > 1 ? "voter " : "rank ", rank,
-               ", only ", voters);
-  replica_.hook.include_faulty(rank);
-  outliers_.release(rank);
-  for (int member = rank * width; member < (rank + 1) * width; ++member) {
-    monitor_.verdicts().release(member);
-    checks_.release(member, steps());
-  }
-  monitor_.reporter().write("released", {{"step", steps()}, {"rank", rank}});
+  replica_.hook.include_faulty(rank);  // Unlike include(), it throws after a capture.
+  for (const int member : Driver::release(rank, steps())) checks_.release(member, steps());
 }
 
 bool LoopMonitor::check_model(std::chrono::milliseconds timeout) {
@@ -537,7 +507,7 @@ bool LoopMonitor::check_model(std::chrono::milliseconds timeout) {
   take_steps(/*all=*/true);
   const bool is_sound = checks_.check_model(steps(), timeout);
   handle_faulty_devices();
-  monitor_.stop_if_damaged();
+  monitor().stop_if_damaged();
   return is_sound;
 }
 
@@ -549,14 +519,13 @@ std::optional<std::int64_t> LoopMonitor::before_save(bool is_certain) {
     for (const auto& [number, each] : untaken_) all.emplace_back(number, each->report.check);
     return all;
   };
-  return saves_.before_save(
-      monitor_, {steps(), update, is_certain}, [this] { return checks_.search(/*is_last=*/true); },
-      sums);
+  return Driver::before_save(
+      {steps(), update, is_certain}, [this] { return checks_.search(/*is_last=*/true); }, sums);
 }
 
 std::string LoopMonitor::state() {
   const std::optional<std::int64_t> wrong = before_save(/*is_certain=*/false);
-  health::Saved saved = monitor_.saved();
+  health::Saved saved = monitor().saved();
   if (!saved.wrong_collective_step) saved.wrong_collective_step = wrong;
   const health::Json updates = is_captured_ ? health::Json() : health::Json(updates_.count());
   return health::json_text(health::joined(
@@ -582,7 +551,7 @@ void LoopMonitor::load(std::int64_t steps, const health::Json& state) {
   first_report_ = steps - replica_.hook.take_steps_for_monitor(/*all=*/false).second;
   updates_.resume(steps,
                   health::field(state, "optimizer_steps").get<std::optional<std::int64_t>>());
-  monitor_.load(steps, saved);
+  monitor().load(steps, saved);
   if (health::field(state, "has_optimizer") == true) checks_.expect_optimizer();
   if (!is_closed_) checks_.begin_step(steps);
 }
@@ -593,7 +562,7 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
   std::optional<Warning> error;
   // A stop by OnFault has an entry of its own.
   const bool is_stop =
-      has_failed && !monitor_.record().causes(monitor_.settings().on_fault).empty();
+      has_failed && !monitor().record().causes(monitor().settings().on_fault).empty();
   if (has_failed) {
     error = health::make_warning("step-failed",
                                  {{"error", "an exception has ended the training loop"}});
@@ -604,15 +573,16 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
     if (may_wait && passes_ > 0 && !is_capturing(replica_.communicator.device())) {
       const LoopChecks::Pause pause(checks_);
       take_steps(/*all=*/true);
-      updates_.before_close();
+      updates_.warn_if_unguarded();
+      before_close();
       if (checks_.close(steps(), /*may_meet=*/may_stop)) handle_faulty_devices();
     }
   } catch (const std::exception& thrown) {
-    monitor_.close(failure_of(thrown, monitor_.ranks()), /*is_stop=*/false, /*may_stop=*/false);
+    monitor().close(failure_of(thrown, monitor().ranks()), /*is_stop=*/false, /*may_stop=*/false);
     throw;
   }
   try {
-    monitor_.close(error, is_stop, may_stop || may_wait);
+    monitor().close(error, is_stop, may_stop || may_wait);
   } catch (const FaultyDeviceError&) {
     if (may_stop) throw;
     failed_process() = getpid();

@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Runs the monitor's sources in the steps of a C++ loop. The sources decide in csrc/health/, and
-// this class calls them where LibTorch has no hooks: in backward(), step() and close().
-// Python calls them from torch's hooks, and tests/python/health/test_scenarios.py requires the same
-// events in the same steps from both.
+// The driver of a C++ loop. LibTorch has no hooks, so the events come from backward(), step() and
+// close(). Python has them from torch's hooks, and tests/python/health/test_scenarios.py requires
+// the same findings in the same steps from both.
 
 #pragma once
 
@@ -17,10 +16,6 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/health/inspections/earlier_runs.hpp"
-#include "csrc/health/inspections/saves.hpp"
-#include "csrc/health/monitor.hpp"
-#include "csrc/health/suspects/outliers.hpp"
 #include "torch_ext/csrc/loop/loop_checks.hpp"
 #include "torch_ext/csrc/loop/loop_job.hpp"
 #include "torch_ext/csrc/loop/loop_model.hpp"
@@ -31,7 +26,7 @@ namespace byzccl::torch {
 
 /// One thread at a time may use it, except for say(). RobustDataParallel describes the methods that
 /// have the names of its own.
-class LoopMonitor final : private health::Host {
+class LoopMonitor final : private replicas::Driver {
  public:
   /// The parts of a replica, which must outlive the monitor.
   struct Replica {
@@ -50,7 +45,7 @@ class LoopMonitor final : private health::Host {
   LoopMonitor(const Replica& replica, const DataParallelOptions& options);
   ~LoopMonitor() override;
 
-  health::Monitor& core() { return monitor_; }
+  using Driver::monitor;
   const LoopChecks& checks() const { return checks_; }
   const std::vector<WrongCollective>& wrong_collectives() const { return wrong_collectives_; }
   std::int64_t steps() const { return first_step_ + replica_.hook.begun(); }
@@ -90,14 +85,15 @@ class LoopMonitor final : private health::Host {
   void include(int row) override;
   std::int64_t reductions_per_update() override { return updates_.reductions_per_update(); }
   health::Metrics metrics() override;
-  health::Counters counters() override { return driver_.counters(); }
   void resume(const health::Counters& counters, bool has_loaded) override;
-  void before_stop(std::int64_t step) override;
-  health::Json log_header() override;
   std::filesystem::path own_log(const std::filesystem::path& path) override;
-  void repeat_entries(std::int64_t since) override;
+  std::string rule() override { return to_text(replica_.hook.rule()); }
+  NamedTensors parameters() override { return replica_.parameters; }
+  health::Stalls::Loop stall_loop() override;
+  bool knows_start() override;
+  std::optional<health::RepeatedFailures::Start> start() override { return start_; }
+  void on_faulty_device(const health::Verdict& verdict) override;
 
-  health::Ranks ranks_of_job() const;
   health::Outliers::Job outliers_job(double momentum) const;
   std::set<int> ignored() const;
   /// Whether the gradient of a further faulty device could be left out.
@@ -109,7 +105,7 @@ class LoopMonitor final : private health::Host {
   void take_step(std::int64_t number, const StepReport& reduction);
   void note_wrong_sum(std::int64_t step, const Report& report);
   void act();
-  void handle_faulty_devices();
+  void call_on_suspect();
   void note_capture();
   /// Returns the optimizer's parameters, each once.
   std::vector<at::Tensor> before_update(::torch::optim::Optimizer& optimizer);
@@ -119,18 +115,13 @@ class LoopMonitor final : private health::Host {
   void note_optimizer(::torch::optim::Optimizer& optimizer);
 
   const Replica replica_;
-  const bool enforce_;
   const std::optional<at::ScalarType> compress_;
   const std::function<void(const health::Verdict&)> on_faulty_device_;
   const std::function<void(const health::RankRecord&)> on_suspect_;
-  health::Monitor monitor_;
   LoopModel model_;
-  replicas::Driver driver_;
   LoopUpdates updates_;
   LoopChecks checks_;
-  health::Outliers outliers_;
-  health::Saves saves_;
-  health::RepeatedFailures failures_;
+  const std::shared_ptr<health::Outliers> outliers_;
   health::RepeatedFailures::Start start_;
   std::vector<WrongCollective> wrong_collectives_;
   /// The reports that a save has read, with their steps. The other ranks take them with the next.
@@ -141,7 +132,7 @@ class LoopMonitor final : private health::Host {
   std::int64_t last_taken_ = 0;           // Reports that are not taken yet follow this step.
   health::Moment began_;                  // the current backward pass
   std::int64_t passes_ = 0;
-  bool has_asked_ = false;  // whether earlier attempts have failed alike
+  bool knows_start_ = false;
   bool is_captured_ = false;
   bool is_closed_ = false;
   bool is_in_closure_ = false;

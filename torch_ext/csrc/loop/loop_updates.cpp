@@ -6,27 +6,14 @@
 #include <utility>
 
 #include "torch_ext/csrc/common/as_real.hpp"
-#include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/replicas/measurements.hpp"
 
 namespace byzccl::torch {
-namespace {
 
-std::uintptr_t id_of(const at::Tensor& parameter) {
-  return reinterpret_cast<std::uintptr_t>(parameter.unsafeGetTensorImpl());
-}
+using replicas::id_of;
 
-}  // namespace
-
-LoopUpdates::LoopUpdates(health::Monitor& monitor, replicas::Driver& driver, ReducerHook& hook,
-                         const NamedTensors& parameters, bool enforces, bool needs_guard)
-    : monitor_(monitor),
-      driver_(driver),
-      hook_(hook),
-      parameters_(parameters),
-      needs_guard_(needs_guard),
-      guard_(enforces),
-      guard_notices_(enforces) {}
+LoopUpdates::LoopUpdates(replicas::Driver& driver, const NamedTensors& parameters, bool needs_guard)
+    : driver_(driver), parameters_(parameters), needs_guard_(needs_guard), guard_(driver.guard()) {}
 
 std::optional<std::int64_t> LoopUpdates::count() const {
   const bool has_unseen_updates = !is_guarded_ && last_passes_ > 0;
@@ -45,35 +32,12 @@ void LoopUpdates::before_step(std::int64_t step) {
     open_passes_ = 0;
     driver_.after_update(step, was_skipped);
   }
-  NonFiniteGradients& gradients = hook_.non_finite_gradients();
-  health::LastingNotices::Ids found;
-  for (const at::Tensor& each : gradients.end_update(was_applied)) found.insert(id_of(each));
-  if (found.empty()) return;
-  lasting_.insert(found.begin(), found.end());
-  driver_.note_lasting(found, gradients.mode() == NonFiniteGradients::Mode::kIsolate);
+  for (const at::Tensor& each : driver_.find_lasting(was_applied)) lasting_.insert(id_of(each));
 }
 
-replicas::Driver::Loop LoopUpdates::after_step(const health::Step& step) {
-  const Report& report = *step.reports.front();
-  last_step_ = step.number;
-  last_report_.failed = report.failed;
-  last_report_.check = report.check;
+void LoopUpdates::note_report(std::int64_t step, const Report& report) {
   const bool is_non_finite = report.failed || report.check.finding == ResultFinding::kNotFinite;
-  if (is_non_finite && !report.check.discarded && !non_finite_step_) non_finite_step_ = step.number;
-
-  const auto names_of = [this](const health::LastingNotices::Ids& ids) {
-    std::vector<std::string> names;
-    for (const auto& [name, parameter] : parameters_) {
-      if (ids.contains(id_of(parameter))) names.push_back(name);
-    }
-    return names;
-  };
-  NonFiniteGradients& gradients = hook_.non_finite_gradients();
-  const bool has_non_finite = gradients.mode() != NonFiniteGradients::Mode::kOff;
-  return {.updates = {guard_.lost_in_a_row(), has_non_finite, [this] { return last_passes_; }},
-          .stalls = {.search = nullptr, .has_non_finite = [=] { return has_non_finite; }},
-          .names_of = names_of,
-          .has_shown_overflow = gradients.take_shown_overflow()};
+  if (is_non_finite && !report.check.discarded && !non_finite_step_) non_finite_step_ = step;
 }
 
 /// Only guarded parameters count, so step() ignores those that no optimizer holds.
@@ -107,8 +71,8 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
   was_applied_ = true;
   const std::int64_t unreadable = guard_.apply(gradients, call);
   if (unreadable > 0 && !std::exchange(has_warned_of_unreadable_, true))
-    monitor_.reporter().say("update-not-guarded", {{"count", unreadable}});
-  take_notices();
+    driver_.monitor().reporter().say("update-not-guarded", {{"count", unreadable}});
+  driver_.report_guard();
 }
 
 /// All passes before the first guard have belonged to its update.
@@ -125,12 +89,6 @@ void LoopUpdates::end_update(std::int64_t next_step, bool was_skipped) {
   if (updates_ && !was_skipped) ++*updates_;
 }
 
-void LoopUpdates::take_notices() {
-  monitor_.take_all(
-      health::GuardNotices::kName,
-      guard_notices_.after_step(monitor_, {last_step_, {&last_report_}}, non_finite()));
-}
-
 /// A program's own loss scaler skips its first updates, and so has not called the guard yet.
 void LoopUpdates::warn_if_unguarded() {
   const std::optional<std::int64_t> step = std::exchange(non_finite_step_, std::nullopt);
@@ -143,7 +101,7 @@ void LoopUpdates::warn_if_unguarded() {
   std::erase_if(values, [](const at::Tensor& each) { return !replicas::is_usual_float(each); });
   needs_guard_ = std::ranges::none_of(torch::largest_magnitudes(values),
                                       [](double size) { return std::isnan(size); });
-  if (!needs_guard_) monitor_.reporter().tell({"non-finite-unguarded", step});
+  if (!needs_guard_) driver_.monitor().reporter().tell({"non-finite-unguarded", step});
 }
 
 void LoopUpdates::resume(std::int64_t step, std::optional<std::int64_t> updates) {
@@ -151,14 +109,6 @@ void LoopUpdates::resume(std::int64_t step, std::optional<std::int64_t> updates)
   updates_ = updates;
   open_passes_ = 0;
   if (!is_guarded_) last_passes_ = 0;
-  guard_.after_load();
-  driver_.after_load();
-}
-
-void LoopUpdates::before_close() {
-  warn_if_unguarded();
-  monitor_.take_all(health::GuardNotices::kName,
-                    guard_notices_.before_close(monitor_, non_finite()));
 }
 
 }  // namespace byzccl::torch

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Guards and counts the updates of a C++ loop, and warns of gradients that are not finite.
+// Guards and counts the updates of a C++ loop.
 
 #pragma once
 
@@ -7,11 +7,7 @@
 #include <optional>
 #include <vector>
 
-#include "csrc/health/inspections/gradient_notices.hpp"
-#include "csrc/health/monitor.hpp"
-#include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/replicas/driver.hpp"
-#include "torch_ext/csrc/tensor/guarded_updates.hpp"
 
 namespace byzccl::torch {
 
@@ -21,8 +17,7 @@ class LoopUpdates {
  public:
   /// The references must outlive it.
   /// @param needs_guard  whether a result that is not finite would reach an unguarded optimizer
-  LoopUpdates(health::Monitor& monitor, replicas::Driver& driver, ReducerHook& hook,
-              const NamedTensors& parameters, bool enforces, bool needs_guard);
+  LoopUpdates(replicas::Driver& driver, const NamedTensors& parameters, bool needs_guard);
 
   /// The updates of the model so far, if they are known.
   std::optional<std::int64_t> count() const;
@@ -36,8 +31,7 @@ class LoopUpdates {
   void note_reduction() { ++open_passes_; }
   /// From now on, a CUDA graph may begin reductions that note_reduction() does not see.
   void note_capture() { is_captured_ = true; }
-  /// Takes each step once, and returns the loop's part in it, without its `stalls.search`.
-  replicas::Driver::Loop after_step(const health::Step& step);
+  void note_report(std::int64_t step, const Report& report);
   /// Replaces each gradient of these parameters that is not finite by zeros, if it enforces.
   /// @param is_repeated  whether a closure has been evaluated before in this update
   void guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step,
@@ -45,25 +39,20 @@ class LoopUpdates {
   void end_update(std::int64_t next_step, bool was_skipped = false);
   /// Continues at `step` from that many updates, or from an unknown number.
   void resume(std::int64_t step, std::optional<std::int64_t> updates);
-  /// Warns of the gradients that were not finite in the updates so far.
-  void take_notices();
   bool is_guarded() const { return is_guarded_; }
-  void before_close();
+  /// Warns if a result that was not finite has reached the parameters.
+  void warn_if_unguarded();
 
  private:
   GuardedUpdates::Lasting note_lasting(const std::vector<at::Tensor>& guarded);
   void note_guard(std::int64_t next_step);
-  void warn_if_unguarded();
 
-  health::Monitor& monitor_;
   replicas::Driver& driver_;
-  ReducerHook& hook_;
   const NamedTensors& parameters_;
   bool needs_guard_;
-  GuardedUpdates guard_;
+  GuardedUpdates& guard_;
   health::LastingNotices::Ids lasting_;
   health::LastingNotices::Ids trained_;  // guard() adds its parameters once lasting_ has any.
-  health::GuardNotices guard_notices_;
   std::optional<std::int64_t> updates_ = 0;
   std::int64_t first_step_ = 0;
   bool has_warned_of_unreadable_ = false;
@@ -74,8 +63,6 @@ class LoopUpdates {
   bool was_skipped_ = false;  // whether end_update() has said so since then
   bool is_captured_ = false;
   std::optional<std::int64_t> non_finite_step_;  // the first unjudged one that was not finite
-  std::int64_t last_step_ = 0;
-  Report last_report_;  // It has only what says whether the last step has failed.
 };
 
 }  // namespace byzccl::torch

@@ -246,7 +246,7 @@ class FiniteValues(Inspection):
         """Judges a merge() after which no repair or broadcast can save the model."""
         return self._core.ruin(monitor.core, step, merged)
 
-    def resume(self, counters: Mapping[str, int]) -> None:
+    def resume(self) -> None:
         self._core.resume()
 
     def after_load(self) -> None:

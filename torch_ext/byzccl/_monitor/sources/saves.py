@@ -64,7 +64,6 @@ class Saves(Source):
         """Returns the reports that the monitor has yet to get, with their steps."""
         self.wrong_step: int | None = None
         """The first of those whose wrong sum the model has got, at the last save of the state."""
-        self._core = _C.Saves()
         self._hooked = weakref.WeakSet[object]()
         self._process, self._thread = os.getpid(), threading.get_ident()
         self._steps = 0
@@ -121,7 +120,7 @@ class Saves(Source):
                 return self.untaken(may_wait or is_own)
             return ()
 
-        return self._core.before_save(monitor.core, step, update, is_certain, search, reports)
+        return monitor.driver.before_save(step, update, is_certain, search, reports)
 
     def _search(self, monitor: Monitor, is_certain: bool) -> _C.Damage | None:
         """The verifier observes only the thread that trains, which another one must not pause."""

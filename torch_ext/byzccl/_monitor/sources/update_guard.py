@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The source that keeps gradients that are not finite from a model's optimizers.
+"""Keeps gradients that are not finite from a model's optimizers.
 
 It acts in the optimizer's last pre-hook. By then a GradScaler, or the program, has seen the NaN and
 has had its chance to skip the step. A fused optimizer skips on the device, and so does the guard.
@@ -8,7 +8,7 @@ has had its chance to skip the step. A fused optimizer skips on the device, and 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -17,8 +17,6 @@ from torch.optim import Optimizer
 
 from byzccl import _C
 from byzccl._messages import Repeat, say
-from byzccl._monitor.findings import Finding
-from byzccl._monitor.monitor import Monitor, Source, Step
 from byzccl._monitor.optimizers import (
     Listener,
     ModelOptimizers,
@@ -85,29 +83,29 @@ class _GuardedClosure:
         return getattr(object.__getattribute__(self, "_closure"), name)
 
 
-class UpdateGuard(Source, Listener):
+class UpdateGuard(Listener):
     """Each rank counts for itself, because damage after the reduction may strike only one."""
-
-    name = "update guard"
 
     def __init__(
         self,
         optimizers: ModelOptimizers,
         enforces: bool,
-        has_monitor: bool,
+        driver: _C.Driver | None = None,
         is_replayed: Callable[[], bool] = bool,
         lasting: Collection[int] = (),
     ) -> None:
-        """`lasting` gets the ids of the parameters whose gradients prove to stay non-finite."""
+        """`lasting` gets the ids of the parameters whose gradients prove to stay non-finite.
+
+        Without a `driver`, it warns by itself.
+        """
         self._is_replayed, self._lasting = is_replayed, lasting
         self._optimizers = optimizers
-        self._has_monitor = has_monitor
+        self._warns = driver is None
         self._case = "enforced" if enforces else "observed"
-        self._core = _C.GuardedUpdates(enforces)
+        self._core = _C.GuardedUpdates(enforces) if driver is None else driver.guard()
         self._guarded_at: int | None = None
         """The reductions that had begun at the last call of apply()."""
         self._reported = 0
-        self._notices = _C.GuardNotices(enforces)
         self._has_warned = False
         listen(self, breaks_graphs=True)
 
@@ -136,7 +134,7 @@ class UpdateGuard(Source, Listener):
         if unreadable and not self._has_warned:
             self._has_warned = True
             say("update-not-guarded", count=unreadable)
-        for count in () if self._has_monitor else filter(Repeat.TENFOLD.is_due, self._news()):
+        for count in filter(Repeat.TENFOLD.is_due, self._news()) if self._warns else ():
             say("non-finite-update", who="this rank", count=count, case=self._case)
 
     def _describe_lasting(self, optimizer: Optimizer) -> _C.LastingParameters:
@@ -156,23 +154,6 @@ class UpdateGuard(Source, Listener):
             others=[local_part(each) for each in others if each is not None],
         )
 
-    def run(self) -> int:
-        """Returns how many of the latest updates in a row had a gradient that was not finite."""
-        return self._core.lost_in_a_row()
-
-    def resume(self, counters: Mapping[str, int]) -> None:
-        self._core.after_load()
-
     def _news(self) -> range:
         before, self._reported = self._reported, self._core.non_finite()
         return range(before + 1, self._reported + 1)
-
-    def after_step(self, monitor: Monitor, step: Step) -> list[Finding]:
-        count = self._core.non_finite()
-        return self._notices.after_step(monitor.core, step.number, step.reports, count)
-
-    def before_close(self, monitor: Monitor) -> list[Finding]:
-        return self._notices.before_close(monitor.core, self._core.non_finite())
-
-    def metrics(self) -> Mapping[str, float]:
-        return {"non_finite_updates": self._core.non_finite()}

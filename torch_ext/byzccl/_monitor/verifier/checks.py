@@ -167,6 +167,8 @@ class Checks(Source):
             with tolerating_errors():
                 for each in self._monitor.inspections(all=True):
                     each.before_update(optimizer)
+                if (start := self._monitor.host.start) is not None:
+                    start.before_update(optimizer)
         finally:
             self.core.pause(False)
         if not self._lacks_optimizer:

@@ -4,7 +4,7 @@ their order, and its binding calls the public members of this class."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
@@ -48,7 +48,7 @@ class ModelCheck(Source):
         self._next_step, self._has_loaded = step.number + 1, False
         return ()
 
-    def resume(self, counters: Mapping[str, int]) -> None:
+    def resume(self) -> None:
         self._has_loaded = True
 
     def run(self, monitor: Monitor, step: int, timeout: Timeout, has_steps: bool = True) -> bool:
@@ -65,7 +65,7 @@ class ModelCheck(Source):
             raise InvalidArgument("check_model() cannot interrupt byzccl's work on a step")
         check = self.meetings.core(monitor).check_model
         is_sound = self._nesting.run(partial(check, monitor, self, step, limit, has_steps))
-        monitor.handle_faulty_devices()
+        monitor.driver.handle_faulty_devices()
         monitor.core.stop_if_damaged()
         return is_sound
 
@@ -89,7 +89,7 @@ class ModelCheck(Source):
         if step is not None and not (has_failed or is_in_backward() or is_capturing()):
             has_met = self.meetings.core(monitor).close_model(monitor, self, step, self._has_loaded)
             if has_met or (len(monitor.ranks.machines) == 1 and not self.has_ended()):
-                monitor.handle_faulty_devices()
+                monitor.driver.handle_faulty_devices()
         self.values.forget_models()
         monitor.together().before_close()
         return ()

@@ -12,7 +12,7 @@ import json
 import os
 import weakref
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -165,7 +165,7 @@ class OtherGroups(Source, Listener):
             finally:
                 self._is_in_update = False
 
-    def resume(self, counters: Mapping[str, int]) -> None:
+    def resume(self) -> None:
         self._due = self._stops_after = None
         self._messages.restart()
 

@@ -32,15 +32,15 @@ from byzccl._collectives.store_meeting import Attempt, timed, wait_until
 from byzccl._messages import say
 from byzccl._monitor.findings import NotCovered, Notice
 from byzccl._monitor.model import WeakModel
-from byzccl._monitor.monitor import Monitor, Step
+from byzccl._monitor.monitor import KnownFaults, Monitor, Step
 from byzccl._monitor.nesting import Nesting
-from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.kept_sums import KeptSums
 from byzccl._monitor.sources.meetings import Meetings
 from byzccl._monitor.sources.observed_replicas import ObservedReplicas
 from byzccl._monitor.sources.saves import Saves
 from byzccl._monitor.sources.stalls import ObservedStalls
+from byzccl._monitor.sources.start import Start
 from byzccl._monitor.verifier.checks import Checks
 from byzccl._monitor.verifier.machines import Machines
 from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
@@ -140,8 +140,8 @@ class Verifier(Saving):
         self._source = checks = Checks(self._monitor, max_bytes)
         self._replicas = ObservedReplicas()
         values = FiniteValues()
-        self._stalls = ObservedStalls(values)
-        self._failures = RepeatedFailures(is_ready=False)
+        self._stalls = self._monitor.host.stalls = ObservedStalls(values)
+        self._start = Start(is_ready=False)
         inspections = KeptSums(), values, KnownFaults(), self._replicas
         meetings = Meetings(lambda: checks.absent)
         meetings.pause = checks.core.pause
@@ -150,10 +150,10 @@ class Verifier(Saving):
         self._model_check.checks, this = checks, weakref.proxy(self)
         self._model_check.knows_ranks = lambda: not this._are_ranks_due
         self._saves = Saves(self._monitor, values, meetings.unverified)
-        for source in *inspections, checks, self._stalls, self._model_check, self._saves:
+        for source in *inspections, checks, self._model_check, self._saves:
             self._monitor.add(source)
         if settings.on_fault == "raise_if_damaged":
-            self._monitor.add(self._failures)
+            self._monitor.host.start = self._start
         self._core, self._is_manual = checks.core, manual
         self._log = self._monitor.settings.log
         if _job_rank() == 0:
@@ -229,8 +229,7 @@ class Verifier(Saving):
         """
         if count_of(rank, "rank") >= (size := len(self._monitor.ranks.machines)):
             raise InvalidArgument(f"rank {rank} is not among the {size} ranks that are known")
-        self._monitor.verdicts.release(rank)
-        self._monitor.reporter.write("released", step=self._step, rank=rank)
+        self._monitor.driver.release(rank, self._step)
         self._core.release(rank)
 
     def verified(self) -> Verified:
@@ -352,9 +351,8 @@ class Verifier(Saving):
 
     def _after_skip(self, count: int, is_final: bool) -> None:
         """No step may end any more, so this cannot wait for a check."""
-        monitor, stalls = self._monitor, self._stalls
         if count == _SKIPS_BEFORE_LOOK or is_final:
-            monitor.take(stalls.name, stalls.look_now(monitor, self._step, is_final))
+            self._monitor.driver.after_skip(self._step, is_final)
         if is_final:
             self._act()
 
@@ -499,7 +497,7 @@ class Verifier(Saving):
                 self._machines.read_all(() if self._is_manual else present)
             monitor.regroup(Ranks(self._machines, range(self._size), self._rank, lambda: lowest))
         self._begin_run()
-        self._failures.is_ready = True
+        self._start.is_ready = True
         who = listed(absent) if absent else ""
         notice = Notice("ranks-not-covered", step, {"who": who}) if absent else None
         monitor.take(self._source.name, [NotCovered(who, notice, key="ranks")])

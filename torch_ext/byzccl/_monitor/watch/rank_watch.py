@@ -16,23 +16,28 @@ from itertools import groupby
 import torch
 
 from byzccl import _C
+from byzccl._base.arguments import integer_of
 from byzccl._base.process_end import at_end_of_child, ending_error, fail_at_exit
 from byzccl._base.user_input import user_path
 from byzccl._base.verdict import NO_RANK
 from byzccl._collectives import capture
 from byzccl._collectives.voters import Voters
 from byzccl._messages import failure, say, warn_in_python
-from byzccl._monitor.job import Job, Reduction, Reductions
-from byzccl._monitor.monitor import Step
-from byzccl._monitor.watch.outliers import Outliers
+from byzccl._monitor.job import Job, Reduction, Reductions, Suspects
+from byzccl._monitor.monitor import Monitor, Step
 from byzccl._monitor.watch.rule_traits import blindness, tolerated
 from byzccl._monitor.watch.suspicion import Limits, RankRecord
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
-from byzccl.errors import FaultyDeviceError, InvalidArgument, SuspectError
+from byzccl.errors import FaultyDeviceError, SuspectError
 
 _REPLAY_PAUSE = 0.005
 """The seconds between two looks at the replays of a CUDA graph."""
+_PATIENCE = _C.Outliers.PATIENCE
+
+
+def _unconfirmed(outliers: _C.Outliers, monitor: Monitor) -> Suspects:
+    return set(outliers.unconfirmed(monitor.core).items())
 
 
 class Watch:
@@ -59,10 +64,16 @@ class Watch:
         self._job = job if isinstance(job, Job) else Job(owner, source, voters)
         self._monitor = self._job.monitor
         self._monitor.open_log(log)
-        self._outliers = Outliers(self._job, limits, policy, on_exceed)
-        self._monitor.add(self._outliers)
+        self._limits, self._policy, self._on_exceed = limits, policy, on_exceed
+        self._monitor.host.voters = self._job.voters
+        store = _C.TimedStore(self._job.voters.store, _C.Outliers.STORE_LIMIT_MS)
+        has_recipe = getattr(owner, "against", None) is not None
+        self._outliers = _C.Outliers(
+            self._monitor.host, store, has_recipe, _PATIENCE, limits, policy, on_exceed
+        )
+        self._monitor.driver.watch(self._outliers)
         if voters.subgroups == 1:  # A suspect makes a check due, so all ranks must know it.
-            self._job.suspects = partial(self._outliers.unconfirmed, self._monitor)
+            self._job.suspects = partial(_unconfirmed, self._outliers, self._monitor)
         self._job.is_watched = True
         self._on_suspect = on_suspect
         self._closed = False
@@ -77,34 +88,38 @@ class Watch:
     @property
     def policy(self) -> str:
         """What happens to a suspect, as in byzccl.watch()."""
-        return self._outliers.policy
+        return self._policy
 
     @policy.setter
     def policy(self, policy: str) -> None:
         _C.check_training(has_subgroups=self.voters.subgroups > 1, watch_acts=policy != "warn")
-        self._outliers.set_options(self.limits, policy, self._outliers.on_exceed)
+        self._set_options(self.limits, policy, self._on_exceed)
 
     @property
     def limits(self) -> Limits:
         """The `threshold`, `k` and `m` of byzccl.watch()."""
-        return self._outliers.limits
+        return self._limits
 
     @limits.setter
     def limits(self, limits: Limits) -> None:
-        self._outliers.set_options(limits, self.policy, self._outliers.on_exceed)
+        self._set_options(limits, self.policy, self._on_exceed)
+
+    def _set_options(self, limits: Limits, policy: str, on_exceed: str) -> None:
+        self._outliers.set_options(limits, policy, on_exceed)
+        self._limits, self._policy, self._on_exceed = limits, policy, on_exceed
 
     @property
     def _suspicion(self) -> _C.Suspicion:
-        return self._outliers.core.suspicion
+        return self._outliers.suspicion
 
     def _successor(self, owner: object, rule: str) -> Watch:
         """Returns an open watch with the settings of this closed one."""
         new = Watch(
             owner, self.source, self.voters, limits=self.limits, policy=self.policy,
-            on_exceed=self._outliers.on_exceed, on_suspect=self._on_suspect,
+            on_exceed=self._on_exceed, on_suspect=self._on_suspect,
         )  # fmt: skip
         new._has_given_threshold = self._has_given_threshold
-        new._outliers.core.take_over(self._outliers.core)
+        new._outliers.take_over(self._outliers)
         new._measure(self._measure_every, rule)
         if self._job.is_replayed:
             new._start_thread()
@@ -117,7 +132,7 @@ class Watch:
             old_limits, old_policy = self.limits, self.policy
             if (every, limits.threshold) != (self._measure_every, old_limits.threshold):
                 self._measure(every, rule, limits.threshold)
-            self._outliers.set_options(limits, policy, on_exceed)
+            self._set_options(limits, policy, on_exceed)
             if (limits, policy) != (old_limits, old_policy) and self._suspicion.next_step > 0:
                 step = self._job.next_step()
                 self._monitor.reporter.write("watch", step=step, policy=policy, **limits._asdict())
@@ -133,7 +148,7 @@ class Watch:
         has_given_threshold = self._has_given_threshold
         Watch.__init__(
             self, self._job.owner(), self.source, self._job.voters, limits=self.limits,
-            policy=self.policy, on_exceed=self._outliers.on_exceed, on_suspect=self._on_suspect,
+            policy=self.policy, on_exceed=self._on_exceed, on_suspect=self._on_suspect,
             log=self._monitor.reporter.log.path,
         )  # fmt: skip
         self._has_given_threshold = has_given_threshold
@@ -150,7 +165,7 @@ class Watch:
         """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
         with self._lock:
             self._job.first = 0
-            self._outliers.core.forget_steps()
+            self._outliers.forget_steps()
 
     @outside_compiler
     def look(self) -> None:
@@ -172,7 +187,7 @@ class Watch:
         if is_training and not self.voters.may_join():
             self._monitor.act()
         try:
-            self._outliers.core.act(self._monitor.core)
+            self._outliers.act(self._monitor.core)
         except SuspectError as error:
             self._monitor.record_warning(failure(error))
             raise
@@ -190,7 +205,7 @@ class Watch:
             return
         self._monitor.act()
         if has_joined and self.policy == "ignore":  # The other ranks have applied it in look().
-            self._outliers.core.act(self._monitor.core)
+            self._outliers.act(self._monitor.core)
 
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the records of the current suspects, in rank order.
@@ -203,14 +218,14 @@ class Watch:
         with self._lock:
             self._take_in(all=self._job.is_replayed)
             if self._suspicion.is_blind():
-                warn_in_python(blindness(self._outliers.core.rule), UserWarning, stacklevel=2)
-            return self._outliers.core.suspects(self._monitor.core)
+                warn_in_python(blindness(self._outliers.rule), UserWarning, stacklevel=2)
+            return self._outliers.suspects(self._monitor.core)
 
     def ranks(self) -> tuple[RankRecord, ...]:
         """Returns the records of all ranks, whether they are suspects or not."""
         with self._lock:
             self._take_in(all=self._job.is_replayed)
-            return self._outliers.core.records(self._monitor.core)
+            return self._outliers.records(self._monitor.core)
 
     def release(self, rank: int) -> None:
         """Clears the rank's record. If it was ignored, it counts again from the next step on.
@@ -218,19 +233,11 @@ class Watch:
         Call it on every rank, between the same two steps. The rank -1, which the verdicts
         "collective" and "damage" have, clears those; later steps are still not clean.
         """
-        if rank == NO_RANK and self._monitor.verdicts.release_collective():
-            self._monitor.reporter.write("continued", step=self._job.next_step())
-            return
-        n, kind = len(self.voters.machines), self.voters.kind
-        if rank not in range(n):
-            raise InvalidArgument(f"there is no {kind} {rank}, only {n} {kind}s")
+        rank = integer_of(rank, "rank")
         with self._lock:
-            self._take_in(all=self._job.is_replayed)
-            self._job.exclusions.include(rank)
-            self._outliers.core.release(rank)
-            for member in self.voters.ranks_of(rank):
-                self._monitor.verdicts.release(member)
-            self._monitor.reporter.write("released", step=self._job.next_step(), rank=rank)
+            if rank != NO_RANK:
+                self._take_in(all=self._job.is_replayed)
+            self._monitor.driver.release(rank, self._job.next_step())
 
     def close(self) -> None:
         """Processes the last steps, inspects the model, and stops watching.
@@ -289,7 +296,7 @@ class Watch:
         if self._job.is_replayed:
             return
         if not self._closed:
-            capture.check_watch(self.policy, self._outliers.on_exceed, self._measure_every)
+            capture.check_watch(self.policy, self._on_exceed, self._measure_every)
         self._start_thread()
 
     def _start_thread(self) -> None:
@@ -312,7 +319,7 @@ class Watch:
 
     def _unconfirmed_suspects(self) -> list[RankRecord]:
         """Returns the suspects without the verdict "device". Their records have no self-reports."""
-        rows = [] if self._closed else sorted(self._outliers.unconfirmed(self._monitor))
+        rows = [] if self._closed else sorted(_unconfirmed(self._outliers, self._monitor))
         return [self._suspicion.record(row, self.voters.machines[row], False) for row, _ in rows]
 
     def _take_in(self, all: bool = False) -> None:
@@ -350,7 +357,7 @@ class Watch:
             self._is_in_callback = False
 
     def _process_steps(self, all: bool) -> None:
-        nesting, outliers, first = self._job.nesting, self._outliers.core, self._job.first
+        nesting, outliers, first = self._job.nesting, self._outliers, self._job.first
         # A signal handler may have raised in the last call.
         nesting.run(partial(outliers.count_lasting, self._monitor.core))
         steps = self.source.steps(self._suspicion.next_step - first, all)

@@ -90,7 +90,7 @@ def watch(
     policy = current.policy if policy is None else text_of(policy, "policy")
     _C.check_policy(policy, robust.rule)
     if on_exceed is None:
-        on_exceed = current._outliers.on_exceed
+        on_exceed = current._on_exceed
     elif text_of(on_exceed, "on_exceed") not in ("raise", "warn"):
         raise InvalidArgument(f'on_exceed must be "raise" or "warn", got {on_exceed!r}')
     elif on_exceed == "warn" and policy != "warn":

@@ -1,21 +1,19 @@
 # SPDX-License-Identifier: MIT
-"""The source that applies what a job's earlier runs have shown: faulty devices, and failures.
+"""Hashes the weights and the optimizers with which a run starts.
 
-csrc/health/inspections/earlier_runs.hpp decides. This module hashes the weights and the optimizers.
+csrc/health/inspections/earlier_runs.hpp then refuses a third attempt after two have failed alike.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from numbers import Number
 
 import torch
 from torch.optim import Optimizer
 
-from byzccl import _C
 from byzccl._base.interrupts import tolerating_errors
-from byzccl._monitor.findings import Finding
-from byzccl._monitor.monitor import KNOWN_FAULTS, Inspection, Monitor
+from byzccl._monitor.monitor import Monitor
 from byzccl._monitor.optimizers import parameters_of
 from byzccl._monitor.replicas.checksums import digests, in_memory_order, values_of
 from byzccl._monitor.sources.replica_comparison import short_hash
@@ -64,53 +62,26 @@ def _options(monitor: Monitor) -> str:
     return short_hash(sorted(texts))
 
 
-class KnownFaults(Inspection):
-    """A confirmed device may pass its checks by chance, also after a restart."""
-
-    name = KNOWN_FAULTS
-
-    def in_core(self, monitor: Monitor) -> _C.Inspection:
-        return _C.known_faults_inspection(monitor.core, monitor.ranks.machines)
-
-
-class RepeatedFailures(Inspection):
-    """Refuses a third attempt after two have stopped at the same step from the same start."""
-
-    name = "repeated failures"
-
+class Start:
     def __init__(self, is_ready: bool = True) -> None:
         self.is_ready = is_ready
         """Whether the monitor knows its ranks and its log."""
-        self._weights: str | None = None
-        self._options = ""
-        self._has_asked = False
-        self._core = _C.RepeatedFailures()
-
-    def applies(self, monitor: Monitor) -> bool:
-        """It has no part in a check, but must see the weights before their first update."""
-        return False
+        self.weights: str | None = None
+        self.options = ""
 
     def before_update(self, optimizer: Optimizer) -> None:
-        if self._weights is None:
-            self._weights = _checksum(parameters_of(optimizer))
+        if self.weights is None:
+            self.weights = _checksum(parameters_of(optimizer))
 
-    def _start(self, monitor: Monitor) -> tuple[str, str, Callable[[], str]]:
-        def hash_of_start() -> str:
-            return short_hash((self._weights, sorted(monitor.ranks.machines)))
-
-        return self._weights or "", self._options, hash_of_start
-
-    def before_action(self, monitor: Monitor) -> list[Finding]:
-        if self._has_asked:
-            return self._core.before_action(monitor.core)
+    def complete(self, monitor: Monitor) -> bool:
+        """Returns False if it is too early. Only the rank that writes the log needs the hashes."""
         if not self.is_ready or is_capturing():
-            return []
-        self._has_asked = True
+            return False
         if monitor.reporter.log.is_open:
-            if self._weights is None and (root := monitor.root()) is not None:
-                self._weights = _checksum(list(root.parameters()))
-            self._options = _options(monitor)
-        return self._core.ask(monitor.core, *self._start(monitor))
+            if self.weights is None and (root := monitor.root()) is not None:
+                self.weights = _checksum(list(root.parameters()))
+            self.options = _options(monitor)
+        return True
 
-    def before_stop(self, monitor: Monitor, step: int) -> list[Finding]:
-        return self._core.before_stop(monitor.core, step, *self._start(monitor))
+    def hash(self, monitor: Monitor) -> str:
+        return short_hash((self.weights, sorted(monitor.ranks.machines)))
