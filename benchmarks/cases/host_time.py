@@ -32,7 +32,7 @@ from byzccl import _C
 from byzccl._base.machine import Machine
 from byzccl._collectives.voters import Voters
 from byzccl._monitor.job import Selected
-from byzccl._monitor.verifier.checks import Checks
+from byzccl._monitor.sources.checks import Checks
 from byzccl._monitor.watch.rank_watch import Watch
 
 _CHECK = 3

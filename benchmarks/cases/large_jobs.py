@@ -33,10 +33,10 @@ from byzccl._base.settings import settings_of
 from byzccl._collectives.store_meeting import host_on_loopback
 from byzccl._monitor.model import WeakModel
 from byzccl._monitor.monitor import KnownFaults, Monitor, Step
+from byzccl._monitor.sources.checks import Checks
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.kept_sums import KeptSums
 from byzccl._monitor.sources.observed_replicas import ObservedReplicas
-from byzccl._monitor.verifier.checks import Checks
 
 EVERY, ORDINARY, DAMAGED = 10, 1, 2
 LAYERS, WIDTH = 66, 16

@@ -41,10 +41,10 @@ from byzccl._monitor.checkpoints import (
     list_checkpoints,
     newest_clean_checkpoint,
 )
+from byzccl._monitor.operators.declared_operators import declare_pure
+from byzccl._monitor.operators.launches import declare_pure_kernels
+from byzccl._monitor.operators.verified import Verified
 from byzccl._monitor.replicas.replica_checks import check_replicas
-from byzccl._monitor.verifier.declared_operators import declare_pure
-from byzccl._monitor.verifier.launches import declare_pure_kernels
-from byzccl._monitor.verifier.verified import Verified
 from byzccl._monitor.verifier.verifier import Verifier, verify
 from byzccl._monitor.watch.rank_watch import Watch
 from byzccl._monitor.watch.suspicion import RankRecord

@@ -24,8 +24,9 @@ DefaultFalse = DefaultText
 MOVED_MODULES = {
     "_health.verdict": "_base.verdict",
     "_inputs.defaults": "_pickles",
+    "_monitor.verifier.verified": "_monitor.operators.verified",
     "_probe.verdict": "_base.verdict",
-    "_verify.verified": "_monitor.verifier.verified",
+    "_verify.verified": "_monitor.operators.verified",
     "_watch.replay": "_base.verdict",
     "_watch.suspicion": "_monitor.watch.suspicion",
     "before": "_rules.pre_aggregations",

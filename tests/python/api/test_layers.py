@@ -27,12 +27,13 @@ MAY_IMPORT = {
     "functional": "_collectives",
     "_monitor": "_collectives",
     "_monitor.replicas": "_monitor",
-    "_monitor.sources": "_monitor.replicas",
+    "_monitor.operators": "_monitor",
+    "_monitor.sources": "_monitor.replicas _monitor.operators",
     "_monitor.watch": "_monitor.sources",
     "_monitor.verifier": "_monitor.sources",
     "_monitor.probe": "_monitor.watch",
     "backend": "_monitor",
-    "_training": "_monitor.verifier _monitor.probe",
+    "_training": "_monitor.probe",
     "ddp": "_training",
     "fsdp": "_training",
     "_elastic": "ddp",
@@ -92,9 +93,8 @@ def test_imports_form_no_cycle():
 
 
 def test_the_checks_only_read_the_monitor():
-    text = "".join(
-        MODULES[f"byzccl._monitor.verifier.{name}"].read_text() for name in ("checks", "watched")
-    )
+    names = "checks", "watched_checks"
+    text = "".join(MODULES[f"byzccl._monitor.sources.{name}"].read_text() for name in names)
     queries = {"inspections", "model", "moment", "root"}
     assert set(re.findall(r"monitor\.(\w+)\(", text)) <= queries
 

@@ -16,7 +16,7 @@ from benchmarks.harness.start_up import cost_of_meeting, cost_of_verify
 from byzccl import _C
 from byzccl._base.machine import Machine
 from byzccl._collectives.store_meeting import CountedPosts, Rounds, timed
-from byzccl._monitor.verifier.group_posts import GroupPosts
+from byzccl._monitor.operators.group_posts import GroupPosts
 from byzccl._monitor.verifier.machines import Machines
 from ranks import on_ranks
 

@@ -18,7 +18,7 @@ from torch import nan
 
 import byzccl
 from byzccl import DamagedModelError
-from byzccl._monitor.verifier.checks import Checks
+from byzccl._monitor.sources.checks import Checks
 from byzccl.attack import DefectiveKernels
 from ranks import listen, on_ranks
 from verified import clean_step

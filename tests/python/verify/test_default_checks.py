@@ -65,10 +65,10 @@ def broken(place):
 
 
 PLACES = [
-    "_monitor.verifier.checks.follow_launches",
+    "_monitor.sources.checks.follow_launches",
     "_monitor.monitor.Inspection.texts",
     "_monitor.sources.finite_values.FiniteValues.merge",
-    "_monitor.verifier.unseen.Unseen.describe",
+    "_monitor.operators.unseen.Unseen.describe",
     "_monitor.sources.replica_comparison.values_of",
 ]
 

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from byzccl import _C
 from byzccl._collectives.store_meeting import timed
-from byzccl._monitor.verifier.shared_messages import SharedMessages
+from byzccl._monitor.operators.shared_messages import SharedMessages
 from byzccl.attack import DefectiveCollectives
 from ranks import listen, on_ranks
 

@@ -21,20 +21,20 @@ from byzccl._collectives.voters import Voters
 from byzccl._messages import say
 from byzccl._monitor.job import Job, Reductions
 from byzccl._monitor.monitor import KnownFaults, Monitor
+from byzccl._monitor.operators.verified import Verified
 from byzccl._monitor.saved import Saved, optional_count
 from byzccl._monitor.sources.confirmation import Confirmation
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.meetings import Meetings
+from byzccl._monitor.sources.model_check import TIMEOUT, ModelCheck
+from byzccl._monitor.sources.other_groups import OtherGroups
 from byzccl._monitor.sources.saves import Saves
+from byzccl._monitor.sources.saving import Saving
 from byzccl._monitor.sources.stalls import Stalls
 from byzccl._monitor.sources.start import Start
 from byzccl._monitor.sources.update_guard import UpdateGuard
 from byzccl._monitor.sources.updates import Updates
-from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
-from byzccl._monitor.verifier.other_groups import OtherGroups
-from byzccl._monitor.verifier.saving import Saving
-from byzccl._monitor.verifier.verified import Verified
-from byzccl._monitor.verifier.watched import WatchedChecks
+from byzccl._monitor.sources.watched_checks import WatchedChecks
 from byzccl._monitor.watch.rank_watch import Watch
 from byzccl._monitor.watch.rule_traits import tolerated
 from byzccl._monitor.watch.suspicion import RankRecord

@@ -138,7 +138,7 @@ void bind_inspections(py::module_& m) {
       .def("before_close", &Inspections::before_close);
 }
 
-/// `checks` is a byzccl._monitor.verifier.checks.Checks.
+/// `checks` is a byzccl._monitor.sources.checks.Checks.
 PeriodicChecks::Loop loop_of(py::handle checks) {
   PeriodicChecks::Loop loop{
       .monitor = core_of(checks.attr("_monitor")),
@@ -147,7 +147,7 @@ PeriodicChecks::Loop loop_of(py::handle checks) {
       .can_exclude = [checks] { return checks.attr("_can_exclude")().cast<bool>(); },
       .remedy =
           [](const std::string& kind) {
-            return text_of(class_of("byzccl._monitor.verifier.unseen", "REMEDIES")[py::str(kind)]);
+            return text_of(class_of("byzccl._monitor.operators.unseen", "REMEDIES")[py::str(kind)]);
           },
       .summary = [checks] { return text_of(checks.attr("summary")()); },
       .why_no_step =
@@ -235,7 +235,7 @@ Meetings::Member member_of(py::handle monitor, py::handle meetings) {
           }};
 }
 
-/// `source` is a byzccl._monitor.verifier.model_check.ModelCheck.
+/// `source` is a byzccl._monitor.sources.model_check.ModelCheck.
 ModelCheck model_check_of(Meetings& meetings, py::handle monitor, py::handle source, Step step) {
   using Work = ModelCheck::Work;
   ModelCheck call{.monitor = core_of(monitor),

@@ -102,7 +102,7 @@ void bind_finite_values(py::module_& m) {
       .def("after_load", &FiniteValues::after_load);
 }
 
-/// Converts a byzccl._monitor.verifier.shared_messages.WrongCall, or a _C.WrongCollective.
+/// Converts a byzccl._monitor.operators.shared_messages.WrongCall, or a _C.WrongCollective.
 WrongCollective wrong_call_of(const py::handle& call) {
   return {.step = call.attr("step").cast<std::int64_t>(),
           .name = call.attr("name").cast<std::string>(),

@@ -19,7 +19,7 @@ from torch.utils.data import get_worker_info
 
 from byzccl import _C
 from byzccl._base.settings import settings_of
-from byzccl._monitor.verifier.checks import Checks
+from byzccl._monitor.sources.checks import Checks
 from byzccl._monitor.verifier.resumption import Resumption
 from byzccl._monitor.verifier.steps import StepEnd
 from byzccl._monitor.verifier.verifier import Verifier

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""The monitor's sources that look at gradients, updates, replicas and saves."""
+"""The sources that Python adds to the monitor, and the hooks that report events to it."""

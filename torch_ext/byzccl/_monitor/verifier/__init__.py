@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""Connects the verifier of operators, which is written in C++, to training loops."""
+"""byzccl.verify(), which monitors a job without a rule."""

@@ -34,22 +34,22 @@ from byzccl._monitor.findings import NotCovered, Notice
 from byzccl._monitor.model import WeakModel
 from byzccl._monitor.monitor import KnownFaults, Monitor, Step
 from byzccl._monitor.nesting import Nesting
+from byzccl._monitor.operators.verified import Verified
+from byzccl._monitor.sources.checks import Checks
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.kept_sums import KeptSums
 from byzccl._monitor.sources.meetings import Meetings
+from byzccl._monitor.sources.model_check import TIMEOUT, ModelCheck
 from byzccl._monitor.sources.observed_replicas import ObservedReplicas
 from byzccl._monitor.sources.saves import Saves
+from byzccl._monitor.sources.saving import Saving
 from byzccl._monitor.sources.stalls import ObservedStalls
 from byzccl._monitor.sources.start import Start
-from byzccl._monitor.verifier.checks import Checks
 from byzccl._monitor.verifier.machines import Machines
-from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
 from byzccl._monitor.verifier.resumption import Resumption
-from byzccl._monitor.verifier.saving import Saving
 from byzccl._monitor.verifier.skipped_updates import SkippedUpdates
 from byzccl._monitor.verifier.steps import StepEnd, Steps
 from byzccl._monitor.verifier.updates import Updates
-from byzccl._monitor.verifier.verified import Verified
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._torch.compiler import check_callbacks, outside_compiler

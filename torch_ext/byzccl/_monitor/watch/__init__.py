@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""The monitor's sources that find suspects in the reports of a rule."""
+"""byzccl.watch(), which monitors a job with a rule, and shows its suspects."""

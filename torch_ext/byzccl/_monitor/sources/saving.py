@@ -14,8 +14,8 @@ from byzccl._base.timeouts import Timeout
 from byzccl._base.user_input import error_line
 from byzccl._monitor.checkpoints import path_argument
 from byzccl._monitor.monitor import Monitor
+from byzccl._monitor.sources.model_check import TIMEOUT, ModelCheck
 from byzccl._monitor.sources.saves import Saves
-from byzccl._monitor.verifier.model_check import TIMEOUT, ModelCheck
 from byzccl.errors import Error
 
 _WAIT_AFTER_ERROR = 10.0

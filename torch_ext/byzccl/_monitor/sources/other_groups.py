@@ -40,10 +40,10 @@ from byzccl._monitor.findings import (
 )
 from byzccl._monitor.job import Job
 from byzccl._monitor.monitor import DEVICES, Monitor, Source, Step
+from byzccl._monitor.operators.group_posts import GroupPosts
+from byzccl._monitor.operators.shared_messages import Shared, SharedMessages
 from byzccl._monitor.optimizers import Listener, listen
-from byzccl._monitor.verifier.checks import Checks
-from byzccl._monitor.verifier.group_posts import GroupPosts
-from byzccl._monitor.verifier.shared_messages import Shared, SharedMessages
+from byzccl._monitor.sources.checks import Checks
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl.errors import Error

@@ -20,7 +20,7 @@ from byzccl._monitor.findings import Finding, Missed, Notice, StepBegins
 from byzccl._monitor.job import Job, Suspects
 from byzccl._monitor.monitor import Monitor, Step
 from byzccl._monitor.optimizers import parameters_of
-from byzccl._monitor.verifier.checks import Checks
+from byzccl._monitor.sources.checks import Checks
 from byzccl._torch.autograd import current_task, is_in_backward
 from byzccl._torch.c10d import resolve_group
 from byzccl._torch.compiler import check_callbacks

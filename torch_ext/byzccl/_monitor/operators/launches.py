@@ -25,7 +25,7 @@ from byzccl import _C
 from byzccl._base.arguments import text_of
 from byzccl._base.interrupts import is_interrupt, tolerating_errors
 from byzccl._base.variables import variable
-from byzccl._monitor.verifier import unseen
+from byzccl._monitor.operators import unseen
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import follow_compilations, use_dispatcher
 from byzccl._torch.launch_hooks import Kernel, LaunchHooks, without_modes

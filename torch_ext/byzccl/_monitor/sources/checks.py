@@ -23,11 +23,11 @@ from byzccl._base.interrupts import is_interrupt, tolerating_errors
 from byzccl._base.user_input import error_line
 from byzccl._monitor.findings import Finding
 from byzccl._monitor.monitor import Monitor, Source, Step
+from byzccl._monitor.operators.launches import check_trust, follow_launches
+from byzccl._monitor.operators.shared_messages import SharedMessages
+from byzccl._monitor.operators.unseen import Unseen
+from byzccl._monitor.operators.verified import Verified
 from byzccl._monitor.optimizers import Listener, listen
-from byzccl._monitor.verifier.launches import check_trust, follow_launches
-from byzccl._monitor.verifier.shared_messages import SharedMessages
-from byzccl._monitor.verifier.unseen import Unseen
-from byzccl._monitor.verifier.verified import Verified
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.tensors import is_capturing

@@ -16,10 +16,10 @@ from byzccl._collectives.store_meeting import has_gone
 from byzccl._monitor.findings import Finding
 from byzccl._monitor.monitor import Monitor, Source, Step
 from byzccl._monitor.nesting import Nesting
+from byzccl._monitor.sources.checks import Checks
 from byzccl._monitor.sources.finite_values import FiniteValues
 from byzccl._monitor.sources.meetings import Meetings
 from byzccl._monitor.sources.replica_comparison import ReplicaComparison
-from byzccl._monitor.verifier.checks import Checks
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._torch.tensors import is_capturing

@@ -9,7 +9,7 @@ from dataclasses import replace
 import torch
 
 from byzccl import _C
-from byzccl._monitor.verifier.verified import Verified
+from byzccl._monitor.operators.verified import Verified
 from byzccl._torch.modules import count_modules_of
 
 # These are the keys of Verified.unseen. Some are followed by a detail in parentheses.
