@@ -31,7 +31,8 @@ struct CheckedResult {
   bool discarded = false;  ///< whether the results of all buckets were replaced by zeros
 
   // These are Euclidean norms in the bucket with the most severe finding, and among several, with
-  // the largest error relative to its limit. They are 0 if no sum was tested.
+  // the largest error relative to its limit. They are 0 if no sum was tested, except for
+  // `terms` that are too large for the test.
   double error = 0;  ///< an estimate for the difference between the result and the exact sum
   double limit = 0;  ///< the largest error that rounding explains
   double terms = 0;  ///< the sum of the norms of the weighted terms

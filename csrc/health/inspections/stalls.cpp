@@ -12,6 +12,8 @@ namespace byzccl::health {
 namespace {
 
 constexpr std::int64_t kStepsUntilStallIsRead = 2;
+/// A weight with a flipped exponent bit may give all ranks finite gradients beyond this.
+constexpr double kHugeNorm = 1e18;
 
 /// The reductions show a stall to all ranks at once.
 bool shows_stall(const Monitor& monitor, const Step& step, const Stalls::Loop& loop) {
@@ -24,6 +26,13 @@ bool shows_stall(const Monitor& monitor, const Step& step, const Stalls::Loop& l
   if (step.has_failed(has_subgroups)) return true;
   if (2 * std::ranges::count_if(step.reports, is_zero) > std::ssize(step.reports)) return true;
   return loop.has_non_finite && loop.has_non_finite();
+}
+
+bool is_huge(const Monitor& monitor, const Step& step) {
+  return std::ranges::any_of(step.reports, [&](const Report* report) {
+    return report->check.terms > kHugeNorm ||
+           (monitor.ranks().subgroups == 1 && report->typical_reach > kHugeNorm * kHugeNorm);
+  });
 }
 
 std::optional<Damage> grave_damage(const Stalls::Loop& loop) {
@@ -46,13 +55,15 @@ std::optional<std::pair<int, Damage>> first_damage(const Monitor& monitor, const
 Findings Stalls::after_step(const Monitor& monitor, const Step& step, const Loop& loop) {
   // The first search shows which values are intended.
   if (monitor.settings().verify_every == 0 && !std::exchange(has_baseline_, true)) loop.search();
+  was_huge_ = was_huge_ || is_huge(monitor, step);
   if (looked_at_ == step.number - kStepsUntilStallIsRead)
     return conclude(monitor, step.number, loop);
   if (step.number % kPeriod == kPeriod - 1) was_stalled_ = shows_stall(monitor, step, loop);
   if (step.number % kPeriod != 0) return {};
   const bool lasts = loop.is_stalled_alone ? loop.is_stalled_alone()
                                            : was_stalled_ && shows_stall(monitor, step, loop);
-  periods_ = lasts ? periods_ + 1 : 0;
+  // One huge update is enough, because the next gradients may be ordinary ones of a ruined model.
+  periods_ = std::exchange(was_huge_, false) || lasts ? periods_ + 1 : 0;
   if (std::has_single_bit(periods_) && monitor.record().damage().empty()) {
     looked_at_ = step.number;
     own_ = grave_damage(loop);

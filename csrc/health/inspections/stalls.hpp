@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The source that looks for damage ahead of the next check, while gradients are zero or NaN.
+// The source that looks for damage ahead of the next check, while gradients are zero, huge or NaN.
 //
 // Healthy jobs have such steps too, so each rank first reads only its own tensors. One that finds
 // damage says so in the store, where the others read it two steps later.
@@ -53,6 +53,7 @@ class Stalls {
 
   std::uint64_t periods_ = 0;  // the length of the stall; the looks become rare as it grows
   bool was_stalled_ = false;
+  bool was_huge_ = false;  // in this period
   bool has_baseline_ = false;
   bool has_warned_ = false;
   std::optional<std::int64_t> looked_at_;

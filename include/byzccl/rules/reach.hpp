@@ -74,6 +74,27 @@ BYZCCL_HD bool find_broken(Team team, const Plan& plan, const Distances& distanc
   return M < kInfinity;
 }
 
+/// Like find_broken(), after that has returned false. If most rows are huge, their reaches have the
+/// limit of float64. Otherwise the huge rows are broken, although there are more than f of them.
+template <class Team, class Index>
+BYZCCL_HD bool find_broken_beyond_float32(Team team, const Plan& plan, const Distances& distances,
+                                          const Index* neighbors, const Decision& decision) {
+  if (!plan.has_wide_distances || !plan.has_norm_line()) return false;
+  if (!find_broken(team, plan, {distances.D, DType::kFloat64}, neighbors, decision)) return false;
+  const int n = plan.n;
+  const double* const norms = distances.D + static_cast<std::size_t>(n) * n;
+  const auto is_huge = [=](int i) { return norms[i] > longest_reach(DType::kFloat32) / kFarOut; };
+  int huge = 0;
+  for (int i = 0; i < n; ++i) huge += is_huge(i);
+  if (2 * huge > n) return true;
+  team.for_each(n, [=](int i) {
+    decision.broken[i] = decision.flagged[i] = is_huge(i);
+    decision.reach[i] = decision.scores[i] = is_huge(i) ? kInfinity : 0;
+  });
+  team.once([=] { decision.outcome->typical_reach = 0; });
+  return true;
+}
+
 /// A loss scaler raises its scale until some rank overflows, and must then get NaN. Gradients
 /// without a scaler have much smaller squared norms than this.
 inline constexpr double kLeastScaledSquares = 1e6;

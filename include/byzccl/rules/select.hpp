@@ -47,9 +47,7 @@ BYZCCL_ALWAYS_INLINE void select_by_distance(Team team, const Plan& plan,
     constexpr int kNormsOfTwo = 2 * 2;  // They follow the distances.
     if (plan.keeps_finite_row && select_finite_row(team, distances.D + kNormsOfTwo, decision))
       return;
-    team.once([] {});  // All threads must have read M before it is written again.
-    if (!plan.has_wide_distances ||
-        !find_broken(team, plan, {distances.D, DType::kFloat64}, neighbors, decision)) {
+    if (!find_broken_beyond_float32(team, plan, distances, neighbors, decision)) {
       fail_closed(team, plan, decision, Failure::kTooManyBroken);
       return;
     }

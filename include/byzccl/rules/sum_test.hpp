@@ -125,7 +125,7 @@ BYZCCL_HD inline SumVerdict judge_sum(const SumEvidence& evidence) {
   for (const double cell : evidence.residual) squares += cell * cell;
   if (!is_finite(evidence.squares)) {
     // The terms are so large that only the squares have overflowed, if the sketches have not.
-    if (evidence.range >= 1 && is_finite(squares)) return {ResultFinding::kIdentical};
+    if (evidence.range >= 1 && is_finite(squares)) return {ResultFinding::kIdentical, 0, 0, terms};
     if (!is_finite(terms) || evidence.range >= 1) return {ResultFinding::kNotFinite};
     return {ResultFinding::kHarmful, kInfinity, limit, terms};
   }

@@ -77,9 +77,19 @@ def test_vectors_whose_distances_overflow_float32_are_decided_like_smaller_ones(
         report = communicator.all_reduce(each, rule).report()
     torch.testing.assert_close(huge / 2.0**90, small)
     assert not report.failed and list(report.flagged) == [N - 1]
-    # A huge minority has no finite reach, as under the other algorithms.
-    _, report = sketched(x[rank] * (2.0**90 if rank == 0 else 1), "clipped_mean(f=2,centered=1)")
-    assert report.weights[0] == 0 and report.reach[0] == torch.inf
+
+
+@pytest.mark.parametrize(("n", "huge"), [(5, 1), (5, 2), (4, 2), (2, 1)])
+def test_huge_vectors_are_left_out_unless_most_are_huge(n, huge):
+    """The others have the size that a loss scaler gives them."""
+
+    def body(rank):
+        x = rows()[0] * (1e30 if rank < huge else 1e4)
+        result, report = sketched(x, f"clipped_mean(f={int(n > 2)},centered=1)")
+        torch.testing.assert_close(result, rows()[0] * 1e4)
+        assert list(report.broken) == list(range(huge))
+
+    run(n, body)
 
 
 @pytest.mark.parametrize("parts", [1, 2])

@@ -328,8 +328,8 @@ def test_a_sharded_job_counts_lost_updates_after_an_optimizer_without_gradients(
 
 
 @pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
-@pytest.mark.parametrize("algorithm", [None, "sharded"])
+@pytest.mark.parametrize("options", [{}, {"integrity": "checked"}, {"algorithm": "sharded"}])
 @on_ranks(N)
-def test_finite_gradients_whose_distances_overflow_pass(algorithm, kind):
-    are_means = means_of_huge_gradients(kind, algorithm=algorithm)
-    assert are_means == [True, algorithm is None, *[True] * 6]
+def test_finite_gradients_whose_distances_overflow_pass(options, kind):
+    are_means = means_of_huge_gradients(kind, **options)
+    assert are_means == [True, "algorithm" not in options, *[True] * 6]

@@ -216,10 +216,11 @@ def repaired(kind, rank):
 
 def ruined(kind, *events, at=7, end=18, warnings=None, **outcome):
     """All ranks get the same damage, so no replica can repair it."""
-    code = "parameter-jumped" if kind == "flip_weight" else "non-finite-model"
-    warnings = NO_UPDATE | {code: ()} | (warnings or {})
-    if kind == "flip_weight" and end > at + 1:  # The next huge gradients are scaled and reduced.
-        warnings["too-many-above-ceiling"] = ()
+    if kind == "flip_weight":  # The gradients are huge, but finite.
+        usual = {"parameter-jumped": (), "too-many-above-ceiling": ()}
+    else:
+        usual = NO_UPDATE | {"non-finite-model": ()}
+    warnings = usual | (warnings or {})
     return run(end, Event(kind, at), *events, warnings=warnings, learns=False, **outcome)
 
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Lets the Driver look for damage ahead of the next check, while gradients are zero or NaN.
+"""Lets the Driver look for damage ahead of the next check, while gradients are of no use.
 
 csrc/health/inspections/stalls.hpp decides when to look, and what follows.
 """
