@@ -217,7 +217,8 @@ def test_a_rank_resumes_only_its_own_growth_and_only_with_rank_0(rank, growing):
 def ranks_of_voters(*voters):
     store, norms = torch.distributed.HashStore(), [nn.BatchNorm1d(6) for _ in voters]
     for norm, voter in zip(norms, voters, strict=True):
-        norm.job = Mock(voters=SimpleNamespace(store=store, own=voter), next_step=lambda: 0)
+        norm.job = Mock(voters=SimpleNamespace(store=store, own=voter))
+        norm.job.optimizers.reductions = lambda: 0
         guard(norm, True, norm.job)
         for step in range(SETTLED):
             norm(batch(step))
@@ -243,7 +244,7 @@ def test_no_growth_returns_for_nan_equal_statistics_one_voter_or_another_step():
     first, synchronized, of_same_voter, broken, later = norms = ranks_of_voters(0, 1, 0, 2, 3)
     for norm in first, synchronized:
         norm(1e9 * batch(50))
-    later.job.next_step = lambda: 1
+    later.job.optimizers.reductions = lambda: 1
     later(1e9 * batch(51))
     broken(math.nan * batch(52))
     of_same_voter(1e9 * batch(53))

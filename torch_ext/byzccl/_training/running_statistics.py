@@ -98,8 +98,9 @@ class RunningStatistics(Listener):
             self._remember()
 
     def _remember(self) -> None:
+        """Unlike the job's steps, its reductions do not go back with a load."""
         job = self._job()
-        self._core.remember(self._buffers(), job.next_step() if job else 0)
+        self._core.remember(self._buffers(), job.optimizers.reductions() if job else 0)
 
     def after_broadcast(self) -> None:
         if self._is_in_pass and not is_in_backward() and not is_isolated():
