@@ -110,6 +110,7 @@ void Reporter::take_over_log(std::int64_t step) {
       say("log-not-written", {{"path", log_->path()->string()}, {"error", error_text(error)}});
     return;
   }
+  if (search_ == Search::kLogged) search_ = Search::kDue;  // It went to the lost rank.
   if (continues) {
     repeat_verdicts_();
   } else {
@@ -127,7 +128,7 @@ void Reporter::begin_findings(std::int64_t step) {
 void Reporter::log_search() {
   Search expected = Search::kNone;
   search_.compare_exchange_strong(expected, Search::kDue);
-  if (log_->has_started()) pass_on_search();
+  if (log_->has_started() || log_->has_ended()) pass_on_search();
 }
 
 /// Another rank than the writer calls it only in a step, because the store may be gone later.
@@ -135,7 +136,8 @@ void Reporter::pass_on_search() {
   Search expected = Search::kDue;
   if (!search_.compare_exchange_strong(expected, Search::kLogged)) return;
   if (log_->is_open()) return write("searched", Json::object());
-  if (log_->path() && log_->forward_search()) host_.deliver_mail();
+  if (log_->has_ended()) return use_log([&] { log_->amend("searched", Json::object()); });
+  if (log_->forward_search()) host_.deliver_mail();
 }
 
 void Reporter::end_findings(std::int64_t step) {

@@ -253,7 +253,11 @@ History::Judgement judge(const Found& found, const History& history) {
   std::vector<History::Judgement> all;
   if (found.is_altered) all.push_back({CheckpointStatus::kMayBeDamaged});
   if (!found.contradicted_by.empty()) all.push_back({CheckpointStatus::kUnchecked});
-  for (const double time : found.times) all.push_back(history.judge(time));
+  for (const double time : found.times) {
+    const History::Judgement own = history.judge(time);
+    // A save before the first step has the time of the run before.
+    all.push_back(own.is_unseen && found.has_identity ? History::Judgement() : own);
+  }
   return std::ranges::max(all, {}, [](const History::Judgement& each) {
     return std::tuple(each.status, !each.gap.empty(), each.is_shared);
   });

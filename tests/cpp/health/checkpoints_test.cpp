@@ -110,7 +110,12 @@ TEST_CASE("A save that byzccl has not seen needs a later check, or an orderly en
   CHECK(job.choice({.allow_unchecked = true}) == "5.pt");
   REQUIRE(job.warnings.size() == 1);
   CHECK(job.warnings[0].text().contains("seen neither its save"));
-  job.add(GENERATE(Json{{"event", "searched"}}, Json{{"event", "end"}, {"outcome", "finished"}}));
+  SECTION("Its search was logged") { job.add({{"event", "searched"}}); }
+  SECTION("It has finished") { job.add({{"event", "end"}, {"outcome", "finished"}}); }
+  SECTION("The next run has saved it before its first step") {
+    job.start(1200, "a");
+    job.record("15.pt", "15.pt", 1190);
+  }
   CHECK(job.choice({.allow_unchecked = true}) == "15.pt");
 }
 

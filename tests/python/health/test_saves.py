@@ -305,3 +305,18 @@ def test_the_last_checkpoint_of_a_killed_job_is_offered_only_if_its_save_was_see
     chosen = byzccl.newest_clean_checkpoint(tmp_path, log, allow_unchecked=True)
     dist.barrier()
     assert chosen == (None if saver is None else path)
+
+
+@on_ranks(1)
+def test_a_save_in_the_handler_of_an_exception_that_has_ended_the_log_is_seen(tmp_path):
+    log, net = tmp_path / "run.jsonl", nn.Linear(3, 3)
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    try:
+        with (verifier := byzccl.verify(log=log, on_fault="raise_if_damaged")):
+            for _ in range(5):
+                net(torch.ones(3)).sum().backward()
+                optimizer.step()
+            raise KeyError
+    except KeyError:
+        torch.save((net.state_dict(), verifier.state_dict()), tmp_path / "last.pt")
+    assert byzccl.list_checkpoints(tmp_path, log)[0].status == "unchecked"
