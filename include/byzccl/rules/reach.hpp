@@ -79,7 +79,8 @@ BYZCCL_HD bool find_broken(Team team, const Plan& plan, const Distances& distanc
 template <class Team, class Index>
 BYZCCL_HD bool find_broken_beyond_float32(Team team, const Plan& plan, const Distances& distances,
                                           const Index* neighbors, const Decision& decision) {
-  if (!plan.has_wide_distances || !plan.has_norm_line()) return false;
+  // Only this rule has the norms. A kernel for another one thus compiles none of this.
+  if (plan.kind != RuleKind::kClippedMean || !plan.has_wide_distances) return false;
   if (!find_broken(team, plan, {distances.D, DType::kFloat64}, neighbors, decision)) return false;
   const int n = plan.n;
   const double* const norms = distances.D + static_cast<std::size_t>(n) * n;
