@@ -292,7 +292,7 @@ def test_folders_that_all_ranks_save_keep_their_order_in_a_copy(rank, wrapper, t
 
 @pytest.mark.parametrize("saver", [None, 0, 2])
 @on_ranks(N)
-def test_the_last_checkpoint_of_a_killed_job_is_offered_only_if_its_save_was_seen(
+def test_a_run_without_an_end_offers_its_last_checkpoint_only_if_a_save_was_seen(
     rank, saver, tmp_path
 ):
     log, path = tmp_path / "run.jsonl", tmp_path / "last.pt"
@@ -320,3 +320,13 @@ def test_a_save_in_the_handler_of_an_exception_that_has_ended_the_log_is_seen(tm
     except KeyError:
         torch.save((net.state_dict(), verifier.state_dict()), tmp_path / "last.pt")
     assert byzccl.list_checkpoints(tmp_path, log)[0].status == "unchecked"
+
+
+@on_ranks(N)
+def test_the_counters_of_a_checkpoint_continue():
+    job = Job().train(1)
+    state = job.robust.state_dict()
+    counters = dict(state["counters"]) | {"wrong_sums": 3}
+    job.robust.load_state_dict(state | {"counters": tuple(counters.items())})
+    assert job.robust.metrics()["byzccl/wrong_sums"] == 3
+    assert dict(job.robust.state_dict()["counters"]) == counters

@@ -44,7 +44,6 @@ from byzccl.errors import FaultyDeviceError
 
 _STORE_TIMEOUT_MS = 5000
 _MAIL_TIMEOUT_MS = 2000
-KNOWN_FAULTS = "known faults"
 DEVICES = "devices"
 """Verification and probes both give their evidence under this name."""
 DETAILS = "details"
@@ -190,7 +189,7 @@ class Inspection(Source):
 class KnownFaults(Inspection):
     """A confirmed device may pass its checks by chance, also after a restart."""
 
-    name = KNOWN_FAULTS
+    name = "known faults"
 
     def in_core(self, monitor: Monitor) -> _C.Inspection:
         return monitor.driver.known_faults(monitor.ranks.machines)

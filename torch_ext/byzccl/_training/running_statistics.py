@@ -98,7 +98,7 @@ class RunningStatistics(Listener):
             self._remember()
 
     def _remember(self) -> None:
-        """Unlike the job's steps, its reductions do not go back with a load."""
+        """A load rewinds the job's step, but not its count of reductions."""
         job = self._job()
         self._core.remember(self._buffers(), job.optimizers.reductions() if job else 0)
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Lets the Driver look for damage ahead of the next check, while gradients are of no use.
+"""Lets the Driver look for damage ahead of the next check, after zero, huge or NaN gradients.
 
 csrc/health/inspections/stalls.hpp decides when to look, and what follows.
 """
